@@ -275,7 +275,7 @@ class Cluster:
         if len(self.raft_groups) == 1:
             return FIRST
         with contextlib.suppress(ClientError):
-            status = self.admin.move_volume(volume)
+            status = self.admin.move_status(volume)
             return 0 if at_rest and status.phase != AT_REST else status.group
         return 0
 

@@ -157,7 +157,7 @@ class AdminClient(FileCalls, AccessCalls):
 
     def copied_groups(self) -> admin_pb2.ListGroupsReply:
         """The groups as the first node that answers knows them, whichever group it belongs to."""
-        reply: admin_pb2.ListGroupsReply = self._call_node("ListGroups", admin_pb2.ListGroupsRequest(copied=True))
+        reply: admin_pb2.ListGroupsReply = self._call_node("ListGroups", admin_pb2.ListGroupsRequest(local=True))
         self._locate(reply.groups)
         return reply
 
@@ -168,7 +168,7 @@ class AdminClient(FileCalls, AccessCalls):
 
     def set_group(self, number: int = 0, *, nodes: Sequence[str] = (), draining: bool = False) -> admin_pb2.RaftGroup:
         """Replace a group's record. With the number 0, add a group."""
-        request = admin_pb2.RaftGroup(number=number, nodes=nodes, draining=draining)
+        request = admin_pb2.SetGroupRequest(number=number, nodes=nodes, draining=draining)
         return self._call("SetGroup", request)  # type: ignore[no-any-return]
 
     def each_group(self) -> dict[int, AdminClient]:
@@ -245,7 +245,7 @@ class AdminClient(FileCalls, AccessCalls):
 
     def own_list(self, *, attaching: str = "") -> admin_pb2.ListVolumesReply:
         """List the volumes of this client's Raft group. `attaching`: only those with a junction to this one."""
-        return self._call("ListVolumes", admin_pb2.ListVolumesRequest(attaching=attaching), reads=True)  # type: ignore[no-any-return]
+        return self._call("ListVolumes", admin_pb2.ListVolumesRequest(junction_target=attaching), reads=True)  # type: ignore[no-any-return]
 
     def own_volumes(self) -> list[admin_pb2.Volume]:
         """The volumes of this client's Raft group."""
@@ -265,12 +265,16 @@ class AdminClient(FileCalls, AccessCalls):
         request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only, begin_only=begin_only)
         return self._call("DestroyVolume", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
 
-    def move_volume(
-        self, name: str, group: int = 0, *, abort: bool = False, force: bool = False, replace_copy: bool = False
-    ) -> admin_pb2.MoveStatus:
-        """Begin or abort a move to another Raft group, without waiting for it. With neither, only ask how far it is."""
-        request = admin_pb2.MoveVolumeRequest(volume=name, group=group, abort=abort, force=force, replace_copy=replace_copy)
+    def move_volume(self, name: str, group: int, *, replace_copy: bool = False) -> admin_pb2.MoveStatus:
+        """Begin a move to another Raft group, without waiting for it."""
+        request = admin_pb2.MoveVolumeRequest(volume=name, group=group, replace_copy=replace_copy)
         return self._call("MoveVolume", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
+
+    def abort_move(self, name: str, *, force: bool = False) -> admin_pb2.MoveStatus:
+        return self._call("AbortMove", admin_pb2.AbortMoveRequest(volume=name, force=force), reads=True)  # type: ignore[no-any-return]
+
+    def move_status(self, name: str) -> admin_pb2.MoveStatus:
+        return self._call("GetMove", admin_pb2.GetMoveRequest(volume=name), reads=True)  # type: ignore[no-any-return]
 
     # backups
 
@@ -278,7 +282,7 @@ class AdminClient(FileCalls, AccessCalls):
         """Where the backups go, with their recovery key."""
         return self._call("GetBackups", admin_pb2.GetBackupsRequest(), reads=True)  # type: ignore[no-any-return]
 
-    def set_backups(self, store: str, key: bytes, *, unless_set: bool = False) -> admin_pb2.BackupSettings:
+    def set_backups(self, store: str, key: bytes, *, unless_set: bool = False) -> admin_pb2.SetBackupsReply:
         """Set up backups, or with an empty `store` turn them off. `unless_set`: only if neither was ever done."""
         request = admin_pb2.SetBackupsRequest(store=store, secret=key, unless_set=unless_set)
         return self._call("SetBackups", request, timeout_s=2 * _TIMEOUT_S)  # type: ignore[no-any-return]
@@ -289,26 +293,26 @@ class AdminClient(FileCalls, AccessCalls):
 
     def flush_backups(self, *, whole_log: bool = False) -> None:
         """Wait until the store has all changes of this Raft group. `whole_log`: also the entries that change no file."""
-        self._call("RunBackup", admin_pb2.RunBackupRequest(whole_log=whole_log), timeout_s=_LONG_S, reads=True)
+        self._call("FlushBackups", admin_pb2.FlushBackupsRequest(whole_log=whole_log), timeout_s=_LONG_S, reads=True)
 
     def delete_backup(self, backup: admin_pb2.Backup) -> bool:
         """Delete a backup, even if its volume no longer exists. Returns whether it had a snapshot."""
+        request = admin_pb2.DeleteBackupRequest(volume=backup.volume, uuid=backup.uuid, name=backup.name)
         try:
-            return bool(self._call("DeleteBackup", backup, reads=True).had_snapshot)
+            return bool(self._call("DeleteBackup", request, reads=True).had_snapshot)
         except ClientError as error:
             if error.errno != _errno.ENOENT:
                 raise
-            return bool(
-                self._call("DeleteBackup", admin_pb2.Backup(uuid=backup.uuid, name=backup.name), reads=True).had_snapshot
-            )
+            request.volume = ""
+            return bool(self._call("DeleteBackup", request, reads=True).had_snapshot)
 
     def kept_for_backups(self, volume: str) -> int:
         """The number below which the volume must delete no slice, because listed backups may need it."""
-        return int(self._call("KeptForBackups", admin_pb2.RunBackupRequest(volume=volume), reads=True).slices_below)
+        return int(self._call("KeptForBackups", admin_pb2.KeptForBackupsRequest(volume=volume), reads=True).slices_below)
 
     def kept_data(self, volume: str) -> admin_pb2.KeptDataReply:
         """What keeps removed data of the volume in its store."""
-        reply: admin_pb2.KeptDataReply = self._call("KeptData", admin_pb2.RunBackupRequest(volume=volume), reads=True)
+        reply: admin_pb2.KeptDataReply = self._call("KeptData", admin_pb2.KeptDataRequest(volume=volume), reads=True)
         return reply
 
     def note_rehearsal(self, archive: str, error: str, warning: str, *, needs_base: bool = False) -> None:
@@ -355,13 +359,20 @@ class AdminClient(FileCalls, AccessCalls):
         request = admin_pb2.RecentTrashRequest(volume=volume, search=search, start=start)
         return self._call("RecentTrash", request, reads=True)  # type: ignore[no-any-return]
 
-    def restore(self, volume: str, moves: Sequence[admin_pb2.Move]) -> list[admin_pb2.Moved]:
+    def restore(self, volume: str, moves: Sequence[admin_pb2.RestoreMove]) -> list[admin_pb2.RestoreResult]:
         return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves), timeout_s=_LONG_S).moved)
 
-    def snapshots(self, method: str, volume: str, path: bytes, request: bytes = b"") -> admin_pb2.SnapshotsReply:
-        """Call ReadSnapshots, ChangeSnapshots or RestoreSnapshot, as `method` says."""
-        asked, reads = admin_pb2.SnapshotsRequest(volume=volume, path=path, request=request), method == "ReadSnapshots"
-        return self._call(method, asked, None if reads else _WHOLE_TREE_S, reads=reads)  # type: ignore[no-any-return]
+    def read_snapshots(self, volume: str, path: bytes, encoded: bytes = b"") -> admin_pb2.ReadSnapshotsReply:
+        request = admin_pb2.ReadSnapshotsRequest(volume=volume, path=path, request=encoded)
+        return self._call("ReadSnapshots", request, reads=True)  # type: ignore[no-any-return]
+
+    def change_snapshots(self, volume: str, path: bytes, encoded: bytes) -> bytes:
+        request = admin_pb2.ChangeSnapshotsRequest(volume=volume, path=path, request=encoded)
+        return bytes(self._call("ChangeSnapshots", request, _WHOLE_TREE_S).response)
+
+    def restore_snapshot(self, volume: str, path: bytes, snapshot: bytes) -> str:
+        request = admin_pb2.RestoreSnapshotRequest(volume=volume, path=path, snapshot=snapshot)
+        return str(self._call("RestoreSnapshot", request, _WHOLE_TREE_S).result_json)
 
     # quotas
 
@@ -373,7 +384,7 @@ class AdminClient(FileCalls, AccessCalls):
     def set_junction(self, volume: str, path: bytes, target: str) -> str:
         """Attach the volume `target` at a path, or detach with "". Returns which of the directory's protection that hides."""
         request = admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target)
-        return str(self._call("SetJunction", request, timeout_s=_LONG_S).hides)
+        return str(self._call("SetJunction", request, timeout_s=_LONG_S).hidden_protection)
 
     def set_policy(self, volume: str, path: bytes, policy: str, ino: int = 0) -> None:
         self._call("SetPolicy", policy_pb2.SetPolicyRequest(volume=volume, path=path, policy=policy, ino=ino))
@@ -552,15 +563,15 @@ class AdminClient(FileCalls, AccessCalls):
     def remove_member(self, name: str, *, force: bool = False) -> admin_pb2.MembersReply:
         return self._call("RemoveMember", admin_pb2.MemberRequest(name=name, force=force))  # type: ignore[no-any-return]
 
-    def transfer(self, name: str = "", *, keep: bool = False) -> admin_pb2.MembersReply:
-        """Hand leadership to `name`, or to the best follower. `keep`: only mark the leader as an operator's choice."""
-        return self._call("TransferLeadership", admin_pb2.MemberRequest(name=name, keep=keep))  # type: ignore[no-any-return]
+    def transfer(self, name: str = "") -> admin_pb2.MembersReply:
+        """Hand leadership to `name`, or to the best follower."""
+        return self._call("TransferLeadership", admin_pb2.TransferLeadershipRequest(name=name))  # type: ignore[no-any-return]
 
     def choose_leader(self, group: int, name: str = "") -> admin_pb2.MembersReply:
         """Transfer a Raft group's leadership. The new leader does not hand back at once (admin/node/group_rules.py)."""
         client = self.of_group(group)  # this one, if the cluster has one group
         reply = client.transfer(name)
-        return reply if client is self else client.transfer(keep=True)
+        return reply if client is self else AdminClient._call(client, "KeepLeadership", admin_pb2.KeepLeadershipRequest())
 
     def finalize(self) -> admin_pb2.FinalizeReply:
         """Raise the format of the state to the newest that all nodes support."""
@@ -569,7 +580,7 @@ class AdminClient(FileCalls, AccessCalls):
     def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
         """Log a marker; every node digests a range of keys at its index. The range continues that of the marker `follows`,
         whose end was `after`."""
-        request = admin_pb2.MarkDigestRequest(follows=follows, after=after)
+        request = admin_pb2.MarkDigestRequest(previous_index=follows, after=after)
         return self._call("MarkDigest", request, reads=True)  # type: ignore[no-any-return]
 
     # how calls are made

@@ -77,7 +77,7 @@ class Vitals:
     def described(self) -> admin_pb2.Evidence:
         return admin_pb2.Evidence(
             sync_s=statistics.median(self._syncs_s),
-            sync_waits_s=0 if self._syncing_since_s is None else time.monotonic() - self._syncing_since_s,
+            sync_pending_s=0 if self._syncing_since_s is None else time.monotonic() - self._syncing_since_s,
             disk_error=self._disk_error,
             index_due=self._commit_indexes[0],
             links={name: link_evidence([links.get(name) for links in self._links]) for name in self._links[-1]},

@@ -80,16 +80,16 @@ Global___CreateVolumeRequest: _TypeAlias = CreateVolumeRequest  # noqa: Y015
 class ListVolumesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ATTACHING_FIELD_NUMBER: _builtins.int
-    attaching: _builtins.str
+    JUNCTION_TARGET_FIELD_NUMBER: _builtins.int
+    junction_target: _builtins.str
     def __init__(
         self,
         *,
-        attaching: _builtins.str = ...,
+        junction_target: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attaching", b"attaching"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["junction_target", b"junction_target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -449,14 +449,14 @@ class TrashPage(_message.Message):
     uid: _builtins.int
     directory: _builtins.int
     @_builtins.property
-    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Trashed]: ...
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___TrashEntry]: ...
     def __init__(
         self,
         *,
         hour: _builtins.str = ...,
         uid: _builtins.int = ...,
         directory: _builtins.int = ...,
-        entries: _abc.Iterable[Global___Trashed] | None = ...,
+        entries: _abc.Iterable[Global___TrashEntry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -467,7 +467,7 @@ class TrashPage(_message.Message):
 Global___TrashPage: _TypeAlias = TrashPage  # noqa: Y015
 
 @_typing.final
-class Trashed(_message.Message):
+class TrashEntry(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ENTRY_FIELD_NUMBER: _builtins.int
@@ -495,7 +495,7 @@ class Trashed(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Trashed: _TypeAlias = Trashed  # noqa: Y015
+Global___TrashEntry: _TypeAlias = TrashEntry  # noqa: Y015
 
 @_typing.final
 class RecentTrashRequest(_message.Message):
@@ -607,12 +607,12 @@ class RestoreRequest(_message.Message):
     MOVES_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     @_builtins.property
-    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___Move]: ...
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___RestoreMove]: ...
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
-        moves: _abc.Iterable[Global___Move] | None = ...,
+        moves: _abc.Iterable[Global___RestoreMove] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -623,7 +623,7 @@ class RestoreRequest(_message.Message):
 Global___RestoreRequest: _TypeAlias = RestoreRequest  # noqa: Y015
 
 @_typing.final
-class Move(_message.Message):
+class RestoreMove(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DIRECTORY_FIELD_NUMBER: _builtins.int
@@ -648,7 +648,7 @@ class Move(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Move: _TypeAlias = Move  # noqa: Y015
+Global___RestoreMove: _TypeAlias = RestoreMove  # noqa: Y015
 
 @_typing.final
 class RestoreReply(_message.Message):
@@ -656,11 +656,11 @@ class RestoreReply(_message.Message):
 
     MOVED_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def moved(self) -> _containers.RepeatedCompositeFieldContainer[Global___Moved]: ...
+    def moved(self) -> _containers.RepeatedCompositeFieldContainer[Global___RestoreResult]: ...
     def __init__(
         self,
         *,
-        moved: _abc.Iterable[Global___Moved] | None = ...,
+        moved: _abc.Iterable[Global___RestoreResult] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -671,7 +671,7 @@ class RestoreReply(_message.Message):
 Global___RestoreReply: _TypeAlias = RestoreReply  # noqa: Y015
 
 @_typing.final
-class Moved(_message.Message):
+class RestoreResult(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ERRNO_FIELD_NUMBER: _builtins.int
@@ -690,7 +690,7 @@ class Moved(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Moved: _TypeAlias = Moved  # noqa: Y015
+Global___RestoreResult: _TypeAlias = RestoreResult  # noqa: Y015
 
 @_typing.final
 class StatusRequest(_message.Message):
@@ -1073,7 +1073,7 @@ class Evidence(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     SYNC_S_FIELD_NUMBER: _builtins.int
-    SYNC_WAITS_S_FIELD_NUMBER: _builtins.int
+    SYNC_PENDING_S_FIELD_NUMBER: _builtins.int
     DISK_ERROR_FIELD_NUMBER: _builtins.int
     DISK_FULL_FIELD_NUMBER: _builtins.int
     INDEX_DUE_FIELD_NUMBER: _builtins.int
@@ -1086,7 +1086,7 @@ class Evidence(_message.Message):
     RIVAL_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """the median time of its last probes of its disk"""
-    sync_waits_s: _builtins.float
+    sync_pending_s: _builtins.float
     """the age of the probe that is under way"""
     disk_error: _builtins.str
     """of the last probe"""
@@ -1119,7 +1119,7 @@ class Evidence(_message.Message):
         self,
         *,
         sync_s: _builtins.float = ...,
-        sync_waits_s: _builtins.float = ...,
+        sync_pending_s: _builtins.float = ...,
         disk_error: _builtins.str = ...,
         disk_full: _builtins.bool = ...,
         index_due: _builtins.int = ...,
@@ -1133,7 +1133,7 @@ class Evidence(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "rival", b"rival", "stores", b"stores", "sync_s", b"sync_s", "sync_waits_s", b"sync_waits_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "rival", b"rival", "stores", b"stores", "sync_pending_s", b"sync_pending_s", "sync_s", b"sync_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1256,7 +1256,7 @@ class BackupStatus(_message.Message):
     REHEARSED_S_FIELD_NUMBER: _builtins.int
     REHEARSAL_ERROR_FIELD_NUMBER: _builtins.int
     REHEARSAL_WARNING_FIELD_NUMBER: _builtins.int
-    BELONG_IN_FIELD_NUMBER: _builtins.int
+    INTENDED_STORE_FIELD_NUMBER: _builtins.int
     IS_FULL_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     store: _builtins.str
@@ -1276,7 +1276,7 @@ class BackupStatus(_message.Message):
     """what a restore would lack"""
     rehearsal_warning: _builtins.str
     """what was not checked, or may do harm later"""
-    belong_in: _builtins.str
+    intended_store: _builtins.str
     """as in BackupSettings"""
     is_full: _builtins.bool
     """the store has refused the last write for lack of space"""
@@ -1293,12 +1293,12 @@ class BackupStatus(_message.Message):
         rehearsed_s: _builtins.int = ...,
         rehearsal_error: _builtins.str = ...,
         rehearsal_warning: _builtins.str = ...,
-        belong_in: _builtins.str = ...,
+        intended_store: _builtins.str = ...,
         is_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "belong_in", b"belong_in", "error", b"error", "has_state", b"has_state", "is_full", b"is_full", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "has_state", b"has_state", "intended_store", b"intended_store", "is_full", b"is_full", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1338,7 +1338,7 @@ class VolumeBackup(_message.Message):
 Global___VolumeBackup: _TypeAlias = VolumeBackup  # noqa: Y015
 
 @_typing.final
-class SnapshotsRequest(_message.Message):
+class ReadSnapshotsRequest(_message.Message):
     """About the directory at `path`. `request`: a Request of meta.proto, or for RestoreSnapshot the snapshot's name."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1362,10 +1362,10 @@ class SnapshotsRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SnapshotsRequest: _TypeAlias = SnapshotsRequest  # noqa: Y015
+Global___ReadSnapshotsRequest: _TypeAlias = ReadSnapshotsRequest  # noqa: Y015
 
 @_typing.final
-class SnapshotsReply(_message.Message):
+class ReadSnapshotsReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RESPONSE_FIELD_NUMBER: _builtins.int
@@ -1389,7 +1389,7 @@ class SnapshotsReply(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SnapshotsReply: _TypeAlias = SnapshotsReply  # noqa: Y015
+Global___ReadSnapshotsReply: _TypeAlias = ReadSnapshotsReply  # noqa: Y015
 
 @_typing.final
 class Quota(_message.Message):
@@ -1725,20 +1725,17 @@ class Junction(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
-    HIDES_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     target: _builtins.str
-    hides: _builtins.str
     def __init__(
         self,
         *,
         path: _builtins.bytes = ...,
         target: _builtins.str = ...,
-        hides: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hides", b"hides", "path", b"path", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2054,21 +2051,21 @@ class RecallFilesRequest(_message.Message):
 
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
-    CHECKS_ALL_FIELD_NUMBER: _builtins.int
+    CHECK_ALL_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     path: _builtins.bytes
-    checks_all: _builtins.bool
+    check_all: _builtins.bool
     """also the slices that the state has in the default class"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         path: _builtins.bytes = ...,
-        checks_all: _builtins.bool = ...,
+        check_all: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_all", b"checks_all", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_all", b"check_all", "path", b"path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2647,18 +2644,18 @@ class ListGroupsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     AT_LEADER_FIELD_NUMBER: _builtins.int
-    COPIED_FIELD_NUMBER: _builtins.int
+    LOCAL_FIELD_NUMBER: _builtins.int
     at_leader: _builtins.bool
-    copied: _builtins.bool
+    local: _builtins.bool
     def __init__(
         self,
         *,
         at_leader: _builtins.bool = ...,
-        copied: _builtins.bool = ...,
+        local: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_leader", b"at_leader", "copied", b"copied"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_leader", b"at_leader", "local", b"local"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2822,28 +2819,23 @@ class MoveVolumeRequest(_message.Message):
 
     VOLUME_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
-    ABORT_FIELD_NUMBER: _builtins.int
-    FORCE_FIELD_NUMBER: _builtins.int
     REPLACE_COPY_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     group: _builtins.int
-    abort: _builtins.bool
-    force: _builtins.bool
-    """with `abort`: a volume that has arrived stops waiting for its source"""
     replace_copy: _builtins.bool
-    """with `group`: first remove the outdated copy there"""
+    """with `abort`: a volume that has arrived stops waiting for its source
+    with `group`: first remove the outdated copy there
+    """
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         group: _builtins.int = ...,
-        abort: _builtins.bool = ...,
-        force: _builtins.bool = ...,
         replace_copy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "force", b"force", "group", b"group", "replace_copy", b"replace_copy", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "replace_copy", b"replace_copy", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3013,22 +3005,17 @@ class BackupSettings(_message.Message):
     ARCHIVE_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
-    GROUPS_BEHIND_FIELD_NUMBER: _builtins.int
-    HAS_ENDED_FORMER_FIELD_NUMBER: _builtins.int
-    BELONG_IN_FIELD_NUMBER: _builtins.int
+    INTENDED_STORE_FIELD_NUMBER: _builtins.int
     is_set: _builtins.bool
     """they were set up, or turned off"""
     archive: _builtins.str
     store: _builtins.str
     secret: _builtins.bytes
-    has_ended_former: _builtins.bool
-    """of SetBackups: the former archive was this cluster's, and says now that it has ended"""
-    belong_in: _builtins.str
-    """of GetBackups: a promoted mirror's own store, while its backups still go to its source's"""
-    @_builtins.property
-    def groups_behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """of SetBackups: the Raft groups that have not confirmed the change"""
-
+    intended_store: _builtins.str
+    """of SetBackups: the Raft groups that have not confirmed the change
+    of SetBackups: the former archive was this cluster's, and says now that it has ended
+    of GetBackups: a promoted mirror's own store, while its backups still go to its source's
+    """
     def __init__(
         self,
         *,
@@ -3036,13 +3023,11 @@ class BackupSettings(_message.Message):
         archive: _builtins.str = ...,
         store: _builtins.str = ...,
         secret: _builtins.bytes = ...,
-        groups_behind: _abc.Iterable[_builtins.int] | None = ...,
-        has_ended_former: _builtins.bool = ...,
-        belong_in: _builtins.str = ...,
+        intended_store: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "belong_in", b"belong_in", "groups_behind", b"groups_behind", "has_ended_former", b"has_ended_former", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "intended_store", b"intended_store", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3053,19 +3038,16 @@ class RunBackupRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
-    WHOLE_LOG_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
-    whole_log: _builtins.bool
     """without a volume: also the entries that an idle cluster logs, which change no file"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
-        whole_log: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume", "whole_log", b"whole_log"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3759,21 +3741,18 @@ class MemberRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
-    KEEP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     force: _builtins.bool
-    keep: _builtins.bool
     """TransferLeadership: transfer nothing, but set MembersReply.chosen at the leader"""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         force: _builtins.bool = ...,
-        keep: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "keep", b"keep", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3820,21 +3799,21 @@ Global___FinalizeReply: _TypeAlias = FinalizeReply  # noqa: Y015
 class MarkDigestRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    FOLLOWS_FIELD_NUMBER: _builtins.int
+    PREVIOUS_INDEX_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
-    follows: _builtins.int
+    previous_index: _builtins.int
     """the marker of the range before, if there is one"""
     after: _builtins.bytes
     """its `end`: where the range begins if the leader does not know that marker"""
     def __init__(
         self,
         *,
-        follows: _builtins.int = ...,
+        previous_index: _builtins.int = ...,
         after: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "follows", b"follows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "previous_index", b"previous_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3979,3 +3958,360 @@ class ImagePiece(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ImagePiece: _TypeAlias = ImagePiece  # noqa: Y015
+
+@_typing.final
+class ChangeSnapshotsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    path: _builtins.bytes
+    request: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        path: _builtins.bytes = ...,
+        request: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "request", b"request", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeSnapshotsRequest: _TypeAlias = ChangeSnapshotsRequest  # noqa: Y015
+
+@_typing.final
+class ChangeSnapshotsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    response: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        response: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeSnapshotsReply: _TypeAlias = ChangeSnapshotsReply  # noqa: Y015
+
+@_typing.final
+class RestoreSnapshotRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    path: _builtins.bytes
+    snapshot: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        path: _builtins.bytes = ...,
+        snapshot: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "snapshot", b"snapshot", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreSnapshotRequest: _TypeAlias = RestoreSnapshotRequest  # noqa: Y015
+
+@_typing.final
+class RestoreSnapshotReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULT_JSON_FIELD_NUMBER: _builtins.int
+    result_json: _builtins.str
+    def __init__(
+        self,
+        *,
+        result_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["result_json", b"result_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreSnapshotReply: _TypeAlias = RestoreSnapshotReply  # noqa: Y015
+
+@_typing.final
+class KeptForBackupsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptForBackupsRequest: _TypeAlias = KeptForBackupsRequest  # noqa: Y015
+
+@_typing.final
+class KeptDataRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptDataRequest: _TypeAlias = KeptDataRequest  # noqa: Y015
+
+@_typing.final
+class DeleteBackupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    UUID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    uuid: _builtins.str
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        uuid: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "uuid", b"uuid", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteBackupRequest: _TypeAlias = DeleteBackupRequest  # noqa: Y015
+
+@_typing.final
+class SetBackupsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ARCHIVE_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    GROUPS_BEHIND_FIELD_NUMBER: _builtins.int
+    FORMER_ARCHIVE_ENDED_FIELD_NUMBER: _builtins.int
+    archive: _builtins.str
+    store: _builtins.str
+    secret: _builtins.bytes
+    former_archive_ended: _builtins.bool
+    @_builtins.property
+    def groups_behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        archive: _builtins.str = ...,
+        store: _builtins.str = ...,
+        secret: _builtins.bytes = ...,
+        groups_behind: _abc.Iterable[_builtins.int] | None = ...,
+        former_archive_ended: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "former_archive_ended", b"former_archive_ended", "groups_behind", b"groups_behind", "secret", b"secret", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetBackupsReply: _TypeAlias = SetBackupsReply  # noqa: Y015
+
+@_typing.final
+class SetJunctionReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HIDDEN_PROTECTION_FIELD_NUMBER: _builtins.int
+    hidden_protection: _builtins.str
+    def __init__(
+        self,
+        *,
+        hidden_protection: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hidden_protection", b"hidden_protection"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetJunctionReply: _TypeAlias = SetJunctionReply  # noqa: Y015
+
+@_typing.final
+class OwnGrantsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GRANTS_JSON_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def grants_json(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        grants_json: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grants_json", b"grants_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OwnGrantsReply: _TypeAlias = OwnGrantsReply  # noqa: Y015
+
+@_typing.final
+class SetGroupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    draining: _builtins.bool
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        nodes: _abc.Iterable[_builtins.str] | None = ...,
+        draining: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "nodes", b"nodes", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetGroupRequest: _TypeAlias = SetGroupRequest  # noqa: Y015
+
+@_typing.final
+class TransferLeadershipRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TransferLeadershipRequest: _TypeAlias = TransferLeadershipRequest  # noqa: Y015
+
+@_typing.final
+class KeepLeadershipRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepLeadershipRequest: _TypeAlias = KeepLeadershipRequest  # noqa: Y015
+
+@_typing.final
+class FlushBackupsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WHOLE_LOG_FIELD_NUMBER: _builtins.int
+    whole_log: _builtins.bool
+    def __init__(
+        self,
+        *,
+        whole_log: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["whole_log", b"whole_log"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlushBackupsRequest: _TypeAlias = FlushBackupsRequest  # noqa: Y015
+
+@_typing.final
+class FlushBackupsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FlushBackupsReply: _TypeAlias = FlushBackupsReply  # noqa: Y015
+
+@_typing.final
+class GetMoveRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetMoveRequest: _TypeAlias = GetMoveRequest  # noqa: Y015
+
+@_typing.final
+class AbortMoveRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    force: _builtins.bool
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AbortMoveRequest: _TypeAlias = AbortMoveRequest  # noqa: Y015

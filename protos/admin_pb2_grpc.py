@@ -37,6 +37,26 @@ class AdminStub:
         Args:
             channel: A grpc.Channel.
         """
+        self.FlushBackups = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/FlushBackups',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.FromString,
+                _registered_method=True)
+        self.KeepLeadership = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/KeepLeadership',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
+                _registered_method=True)
+        self.GetMove = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/GetMove',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+                _registered_method=True)
+        self.AbortMove = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/AbortMove',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+                _registered_method=True)
         self.CreateVolume = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/CreateVolume',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.CreateVolumeRequest.SerializeToString,
@@ -84,18 +104,18 @@ class AdminStub:
                 _registered_method=True)
         self.ReadSnapshots = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/ReadSnapshots',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ReadSnapshotsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ReadSnapshotsReply.FromString,
                 _registered_method=True)
         self.ChangeSnapshots = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/ChangeSnapshots',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ChangeSnapshotsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ChangeSnapshotsReply.FromString,
                 _registered_method=True)
         self.RestoreSnapshot = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RestoreSnapshot',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotReply.FromString,
                 _registered_method=True)
         self.Status = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Status',
@@ -145,7 +165,7 @@ class AdminStub:
         self.SetJunction = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/SetJunction',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.SetJunctionRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Junction.FromString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SetJunctionReply.FromString,
                 _registered_method=True)
         self.ListJunctions = channel.unary_stream(
                 '/keelfs.admin.v1.Admin/ListJunctions',
@@ -220,7 +240,7 @@ class AdminStub:
         self.OwnGrants = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/OwnGrants',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.FromString,
                 _registered_method=True)
         self.ListGroups = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/ListGroups',
@@ -229,7 +249,7 @@ class AdminStub:
                 _registered_method=True)
         self.SetGroup = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/SetGroup',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.RaftGroup.SerializeToString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetGroupRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.RaftGroup.FromString,
                 _registered_method=True)
         self.ReadCatalog = channel.unary_unary(
@@ -255,7 +275,7 @@ class AdminStub:
         self.SetBackups = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/SetBackups',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.SetBackupsRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.BackupSettings.FromString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SetBackupsReply.FromString,
                 _registered_method=True)
         self.GetBackups = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/GetBackups',
@@ -269,17 +289,17 @@ class AdminStub:
                 _registered_method=True)
         self.DeleteBackup = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/DeleteBackup',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.Backup.SerializeToString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.DeleteBackupRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.DeleteBackupReply.FromString,
                 _registered_method=True)
         self.KeptForBackups = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/KeptForBackups',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.FromString,
                 _registered_method=True)
         self.KeptData = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/KeptData',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.KeptDataRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptDataReply.FromString,
                 _registered_method=True)
         self.NoteRehearsal = channel.unary_unary(
@@ -339,7 +359,7 @@ class AdminStub:
                 _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/TransferLeadership',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.TransferLeadershipRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
                 _registered_method=True)
         self.MarkDigest = channel.unary_unary(
@@ -366,6 +386,30 @@ class AdminStub:
 
 class AdminServicer:
     """Missing associated documentation comment in .proto file."""
+
+    def FlushBackups(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def KeepLeadership(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetMove(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AbortMove(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
 
     def CreateVolume(self, request, context):
         """Missing associated documentation comment in .proto file."""
@@ -792,6 +836,26 @@ class AdminServicer:
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
+            'FlushBackups': grpc.unary_unary_rpc_method_handler(
+                    servicer.FlushBackups,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.SerializeToString,
+            ),
+            'KeepLeadership': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepLeadership,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
+            ),
+            'GetMove': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetMove,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.SerializeToString,
+            ),
+            'AbortMove': grpc.unary_unary_rpc_method_handler(
+                    servicer.AbortMove,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.SerializeToString,
+            ),
             'CreateVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateVolume,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.CreateVolumeRequest.FromString,
@@ -839,18 +903,18 @@ def add_AdminServicer_to_server(servicer, server):
             ),
             'ReadSnapshots': grpc.unary_unary_rpc_method_handler(
                     servicer.ReadSnapshots,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ReadSnapshotsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ReadSnapshotsReply.SerializeToString,
             ),
             'ChangeSnapshots': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeSnapshots,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ChangeSnapshotsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ChangeSnapshotsReply.SerializeToString,
             ),
             'RestoreSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.RestoreSnapshot,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.SerializeToString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotReply.SerializeToString,
             ),
             'Status': grpc.unary_unary_rpc_method_handler(
                     servicer.Status,
@@ -900,7 +964,7 @@ def add_AdminServicer_to_server(servicer, server):
             'SetJunction': grpc.unary_unary_rpc_method_handler(
                     servicer.SetJunction,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetJunctionRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Junction.SerializeToString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SetJunctionReply.SerializeToString,
             ),
             'ListJunctions': grpc.unary_stream_rpc_method_handler(
                     servicer.ListJunctions,
@@ -975,7 +1039,7 @@ def add_AdminServicer_to_server(servicer, server):
             'OwnGrants': grpc.unary_unary_rpc_method_handler(
                     servicer.OwnGrants,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.SerializeToString,
             ),
             'ListGroups': grpc.unary_unary_rpc_method_handler(
                     servicer.ListGroups,
@@ -984,7 +1048,7 @@ def add_AdminServicer_to_server(servicer, server):
             ),
             'SetGroup': grpc.unary_unary_rpc_method_handler(
                     servicer.SetGroup,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RaftGroup.FromString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetGroupRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.RaftGroup.SerializeToString,
             ),
             'ReadCatalog': grpc.unary_unary_rpc_method_handler(
@@ -1010,7 +1074,7 @@ def add_AdminServicer_to_server(servicer, server):
             'SetBackups': grpc.unary_unary_rpc_method_handler(
                     servicer.SetBackups,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetBackupsRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.BackupSettings.SerializeToString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SetBackupsReply.SerializeToString,
             ),
             'GetBackups': grpc.unary_unary_rpc_method_handler(
                     servicer.GetBackups,
@@ -1024,17 +1088,17 @@ def add_AdminServicer_to_server(servicer, server):
             ),
             'DeleteBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteBackup,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.Backup.FromString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.DeleteBackupRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.DeleteBackupReply.SerializeToString,
             ),
             'KeptForBackups': grpc.unary_unary_rpc_method_handler(
                     servicer.KeptForBackups,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.FromString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.SerializeToString,
             ),
             'KeptData': grpc.unary_unary_rpc_method_handler(
                     servicer.KeptData,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.FromString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptDataRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.KeptDataReply.SerializeToString,
             ),
             'NoteRehearsal': grpc.unary_unary_rpc_method_handler(
@@ -1094,7 +1158,7 @@ def add_AdminServicer_to_server(servicer, server):
             ),
             'TransferLeadership': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeadership,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.FromString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.TransferLeadershipRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
             ),
             'MarkDigest': grpc.unary_unary_rpc_method_handler(
@@ -1127,6 +1191,114 @@ def add_AdminServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Admin:
     """Missing associated documentation comment in .proto file."""
+
+    @staticmethod
+    def FlushBackups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/FlushBackups',
+            keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeepLeadership(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/KeepLeadership',
+            keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetMove(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/GetMove',
+            keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AbortMove(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/AbortMove',
+            keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
 
     @staticmethod
     def CreateVolume(request,
@@ -1386,8 +1558,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/ReadSnapshots',
-            keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.ReadSnapshotsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ReadSnapshotsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1413,8 +1585,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/ChangeSnapshots',
-            keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.ChangeSnapshotsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ChangeSnapshotsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1440,8 +1612,8 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/RestoreSnapshot',
-            keelfs_dot_protos_dot_admin__pb2.SnapshotsRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.SnapshotsReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1711,7 +1883,7 @@ class Admin:
             target,
             '/keelfs.admin.v1.Admin/SetJunction',
             keelfs_dot_protos_dot_admin__pb2.SetJunctionRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.Junction.FromString,
+            keelfs_dot_protos_dot_admin__pb2.SetJunctionReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2116,7 +2288,7 @@ class Admin:
             target,
             '/keelfs.admin.v1.Admin/OwnGrants',
             keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2169,7 +2341,7 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/SetGroup',
-            keelfs_dot_protos_dot_admin__pb2.RaftGroup.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SetGroupRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.RaftGroup.FromString,
             options,
             channel_credentials,
@@ -2305,7 +2477,7 @@ class Admin:
             target,
             '/keelfs.admin.v1.Admin/SetBackups',
             keelfs_dot_protos_dot_admin__pb2.SetBackupsRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.BackupSettings.FromString,
+            keelfs_dot_protos_dot_admin__pb2.SetBackupsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2385,7 +2557,7 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/DeleteBackup',
-            keelfs_dot_protos_dot_admin__pb2.Backup.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.DeleteBackupRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.DeleteBackupReply.FromString,
             options,
             channel_credentials,
@@ -2412,7 +2584,7 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/KeptForBackups',
-            keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.KeptForBackupsRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.FromString,
             options,
             channel_credentials,
@@ -2439,7 +2611,7 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/KeptData',
-            keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.KeptDataRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.KeptDataReply.FromString,
             options,
             channel_credentials,
@@ -2763,7 +2935,7 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/TransferLeadership',
-            keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.TransferLeadershipRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
             options,
             channel_credentials,

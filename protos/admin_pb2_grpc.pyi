@@ -34,6 +34,10 @@ class AdminStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AdminAsyncStub: ...
+    FlushBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FlushBackupsRequest, _admin_pb2.FlushBackupsReply]
+    KeepLeadership: _grpc.UnaryUnaryMultiCallable[_admin_pb2.KeepLeadershipRequest, _admin_pb2.MembersReply]
+    GetMove: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetMoveRequest, _admin_pb2.MoveStatus]
+    AbortMove: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AbortMoveRequest, _admin_pb2.MoveStatus]
     CreateVolume: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateVolumeRequest, _admin_pb2.Volume]
     ListVolumes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListVolumesRequest, _admin_pb2.ListVolumesReply]
     GetVolume: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetVolumeRequest, _admin_pb2.Volume]
@@ -44,10 +48,10 @@ class AdminStub:
     RecentTrash: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecentTrashRequest, _admin_pb2.RecentTrashReply]
     """one page, at a bounded cost"""
     Restore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreReply]
-    ReadSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
+    ReadSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadSnapshotsRequest, _admin_pb2.ReadSnapshotsReply]
     """these three are for the dashboard, which has no session"""
-    ChangeSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
-    RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
+    ChangeSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeSnapshotsRequest, _admin_pb2.ChangeSnapshotsReply]
+    RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreSnapshotRequest, _admin_pb2.RestoreSnapshotReply]
     Status: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]
     EvictSession: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EvictSessionRequest, _admin_pb2.EvictSessionReply]
     RecallFiles: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecallFilesRequest, _admin_pb2.RecallFilesReply]
@@ -57,7 +61,7 @@ class AdminStub:
     ListQuotas: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]
     Scan: _grpc.UnaryStreamMultiCallable[_scan_pb2.ScanRequest, _scan_pb2.ScanPiece]
     Summary: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]
-    SetJunction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetJunctionRequest, _admin_pb2.Junction]
+    SetJunction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetJunctionRequest, _admin_pb2.SetJunctionReply]
     ListJunctions: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListJunctionsRequest, _admin_pb2.JunctionPage]
     Checkpoint: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]
     NoteStall: _grpc.UnaryUnaryMultiCallable[_admin_pb2.Stall, _admin_pb2.NoteStallReply]
@@ -79,14 +83,14 @@ class AdminStub:
     """whether the backups and the mirrors have a change"""
     ReleaseBallast: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseBallastRequest, _admin_pb2.ReleaseBallastReply]
     """at any node: make room for a revocation"""
-    OwnGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]
+    OwnGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.OwnGrantsReply]
     """those that the caller can use now; from any node, without a majority"""
     ListGroups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGroupsRequest, _admin_pb2.ListGroupsReply]
     """Raft groups (docs/internals/groups.md). Another group refuses these, and any call about a volume that it lacks, with
     UNAVAILABLE, the reason "elsewhere", and the trailers of protos/referral.py.
     from any node, without a majority
     """
-    SetGroup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RaftGroup, _admin_pb2.RaftGroup]
+    SetGroup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetGroupRequest, _admin_pb2.RaftGroup]
     """sets `nodes` and `draining`; number 0 adds a group"""
     ReadCatalog: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReadCatalogRequest, _admin_pb2.ReadCatalogReply]
     """these two are for the leaders of the other groups"""
@@ -97,17 +101,17 @@ class AdminStub:
     """
     MoveStep: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MoveStepRequest, _admin_pb2.MoveStepReply]
     """for the source's leader"""
-    SetBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetBackupsRequest, _admin_pb2.BackupSettings]
+    SetBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetBackupsRequest, _admin_pb2.SetBackupsReply]
     """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
     Backups: docs/internals/backups.md
     """
     GetBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetBackupsRequest, _admin_pb2.BackupSettings]
     RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.Backup]
     """without a volume: only wait until the store has all changes"""
-    DeleteBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.Backup, _admin_pb2.DeleteBackupReply]
+    DeleteBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DeleteBackupRequest, _admin_pb2.DeleteBackupReply]
     """by `uuid` and `name`; with `volume` if the cluster has it"""
-    KeptForBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptForBackupsReply]
-    KeptData: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptDataReply]
+    KeptForBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.KeptForBackupsRequest, _admin_pb2.KeptForBackupsReply]
+    KeptData: _grpc.UnaryUnaryMultiCallable[_admin_pb2.KeptDataRequest, _admin_pb2.KeptDataReply]
     NoteRehearsal: _grpc.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
     BeginLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]
@@ -127,7 +131,7 @@ class AdminStub:
     """raise the format of the state to the newest of the leader"""
     Introduce: _grpc.UnaryUnaryMultiCallable[_admin_pb2.IntroduceRequest, _admin_pb2.MembersReply]
     """any node, also without a leader"""
-    TransferLeadership: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]
+    TransferLeadership: _grpc.UnaryUnaryMultiCallable[_admin_pb2.TransferLeadershipRequest, _admin_pb2.MembersReply]
     """name "" = the best follower"""
     MarkDigest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]
     """logs a marker: every node digests a range of keys at that index"""
@@ -140,6 +144,10 @@ class AdminStub:
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
+    FlushBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.FlushBackupsRequest, _admin_pb2.FlushBackupsReply]  # type: ignore[assignment]
+    KeepLeadership: _aio.UnaryUnaryMultiCallable[_admin_pb2.KeepLeadershipRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
+    GetMove: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetMoveRequest, _admin_pb2.MoveStatus]  # type: ignore[assignment]
+    AbortMove: _aio.UnaryUnaryMultiCallable[_admin_pb2.AbortMoveRequest, _admin_pb2.MoveStatus]  # type: ignore[assignment]
     CreateVolume: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateVolumeRequest, _admin_pb2.Volume]  # type: ignore[assignment]
     ListVolumes: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListVolumesRequest, _admin_pb2.ListVolumesReply]  # type: ignore[assignment]
     GetVolume: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetVolumeRequest, _admin_pb2.Volume]  # type: ignore[assignment]
@@ -150,10 +158,10 @@ class AdminAsyncStub(AdminStub):
     RecentTrash: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecentTrashRequest, _admin_pb2.RecentTrashReply]  # type: ignore[assignment]
     """one page, at a bounded cost"""
     Restore: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreRequest, _admin_pb2.RestoreReply]  # type: ignore[assignment]
-    ReadSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
+    ReadSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadSnapshotsRequest, _admin_pb2.ReadSnapshotsReply]  # type: ignore[assignment]
     """these three are for the dashboard, which has no session"""
-    ChangeSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
-    RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
+    ChangeSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeSnapshotsRequest, _admin_pb2.ChangeSnapshotsReply]  # type: ignore[assignment]
+    RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreSnapshotRequest, _admin_pb2.RestoreSnapshotReply]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]  # type: ignore[assignment]
     EvictSession: _aio.UnaryUnaryMultiCallable[_admin_pb2.EvictSessionRequest, _admin_pb2.EvictSessionReply]  # type: ignore[assignment]
     RecallFiles: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecallFilesRequest, _admin_pb2.RecallFilesReply]  # type: ignore[assignment]
@@ -163,7 +171,7 @@ class AdminAsyncStub(AdminStub):
     ListQuotas: _aio.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]  # type: ignore[assignment]
     Scan: _aio.UnaryStreamMultiCallable[_scan_pb2.ScanRequest, _scan_pb2.ScanPiece]  # type: ignore[assignment]
     Summary: _aio.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]  # type: ignore[assignment]
-    SetJunction: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetJunctionRequest, _admin_pb2.Junction]  # type: ignore[assignment]
+    SetJunction: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetJunctionRequest, _admin_pb2.SetJunctionReply]  # type: ignore[assignment]
     ListJunctions: _aio.UnaryStreamMultiCallable[_admin_pb2.ListJunctionsRequest, _admin_pb2.JunctionPage]  # type: ignore[assignment]
     Checkpoint: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckpointRequest, _admin_pb2.CheckpointReply]  # type: ignore[assignment]
     NoteStall: _aio.UnaryUnaryMultiCallable[_admin_pb2.Stall, _admin_pb2.NoteStallReply]  # type: ignore[assignment]
@@ -185,14 +193,14 @@ class AdminAsyncStub(AdminStub):
     """whether the backups and the mirrors have a change"""
     ReleaseBallast: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseBallastRequest, _admin_pb2.ReleaseBallastReply]  # type: ignore[assignment]
     """at any node: make room for a revocation"""
-    OwnGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
+    OwnGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.OwnGrantsReply]  # type: ignore[assignment]
     """those that the caller can use now; from any node, without a majority"""
     ListGroups: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGroupsRequest, _admin_pb2.ListGroupsReply]  # type: ignore[assignment]
     """Raft groups (docs/internals/groups.md). Another group refuses these, and any call about a volume that it lacks, with
     UNAVAILABLE, the reason "elsewhere", and the trailers of protos/referral.py.
     from any node, without a majority
     """
-    SetGroup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RaftGroup, _admin_pb2.RaftGroup]  # type: ignore[assignment]
+    SetGroup: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetGroupRequest, _admin_pb2.RaftGroup]  # type: ignore[assignment]
     """sets `nodes` and `draining`; number 0 adds a group"""
     ReadCatalog: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReadCatalogRequest, _admin_pb2.ReadCatalogReply]  # type: ignore[assignment]
     """these two are for the leaders of the other groups"""
@@ -203,17 +211,17 @@ class AdminAsyncStub(AdminStub):
     """
     MoveStep: _aio.UnaryUnaryMultiCallable[_admin_pb2.MoveStepRequest, _admin_pb2.MoveStepReply]  # type: ignore[assignment]
     """for the source's leader"""
-    SetBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetBackupsRequest, _admin_pb2.BackupSettings]  # type: ignore[assignment]
+    SetBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetBackupsRequest, _admin_pb2.SetBackupsReply]  # type: ignore[assignment]
     """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
     Backups: docs/internals/backups.md
     """
     GetBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetBackupsRequest, _admin_pb2.BackupSettings]  # type: ignore[assignment]
     RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.Backup]  # type: ignore[assignment]
     """without a volume: only wait until the store has all changes"""
-    DeleteBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.Backup, _admin_pb2.DeleteBackupReply]  # type: ignore[assignment]
+    DeleteBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.DeleteBackupRequest, _admin_pb2.DeleteBackupReply]  # type: ignore[assignment]
     """by `uuid` and `name`; with `volume` if the cluster has it"""
-    KeptForBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptForBackupsReply]  # type: ignore[assignment]
-    KeptData: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptDataReply]  # type: ignore[assignment]
+    KeptForBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.KeptForBackupsRequest, _admin_pb2.KeptForBackupsReply]  # type: ignore[assignment]
+    KeptData: _aio.UnaryUnaryMultiCallable[_admin_pb2.KeptDataRequest, _admin_pb2.KeptDataReply]  # type: ignore[assignment]
     NoteRehearsal: _aio.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]  # type: ignore[assignment]
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
     BeginLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
@@ -233,7 +241,7 @@ class AdminAsyncStub(AdminStub):
     """raise the format of the state to the newest of the leader"""
     Introduce: _aio.UnaryUnaryMultiCallable[_admin_pb2.IntroduceRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
     """any node, also without a leader"""
-    TransferLeadership: _aio.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
+    TransferLeadership: _aio.UnaryUnaryMultiCallable[_admin_pb2.TransferLeadershipRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
     """name "" = the best follower"""
     MarkDigest: _aio.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]  # type: ignore[assignment]
     """logs a marker: every node digests a range of keys at that index"""
@@ -244,6 +252,34 @@ class AdminAsyncStub(AdminStub):
     """what `keelfs fsck --repair` found; ESTALE: the state has moved on"""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
+    def FlushBackups(
+        self,
+        request: _admin_pb2.FlushBackupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.FlushBackupsReply, _abc.Awaitable[_admin_pb2.FlushBackupsReply]]: ...
+
+    @_abc_1.abstractmethod
+    def KeepLeadership(
+        self,
+        request: _admin_pb2.KeepLeadershipRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MembersReply, _abc.Awaitable[_admin_pb2.MembersReply]]: ...
+
+    @_abc_1.abstractmethod
+    def GetMove(
+        self,
+        request: _admin_pb2.GetMoveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MoveStatus, _abc.Awaitable[_admin_pb2.MoveStatus]]: ...
+
+    @_abc_1.abstractmethod
+    def AbortMove(
+        self,
+        request: _admin_pb2.AbortMoveRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MoveStatus, _abc.Awaitable[_admin_pb2.MoveStatus]]: ...
+
     @_abc_1.abstractmethod
     def CreateVolume(
         self,
@@ -311,24 +347,24 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def ReadSnapshots(
         self,
-        request: _admin_pb2.SnapshotsRequest,
+        request: _admin_pb2.ReadSnapshotsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.SnapshotsReply, _abc.Awaitable[_admin_pb2.SnapshotsReply]]:
+    ) -> _typing.Union[_admin_pb2.ReadSnapshotsReply, _abc.Awaitable[_admin_pb2.ReadSnapshotsReply]]:
         """these three are for the dashboard, which has no session"""
 
     @_abc_1.abstractmethod
     def ChangeSnapshots(
         self,
-        request: _admin_pb2.SnapshotsRequest,
+        request: _admin_pb2.ChangeSnapshotsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.SnapshotsReply, _abc.Awaitable[_admin_pb2.SnapshotsReply]]: ...
+    ) -> _typing.Union[_admin_pb2.ChangeSnapshotsReply, _abc.Awaitable[_admin_pb2.ChangeSnapshotsReply]]: ...
 
     @_abc_1.abstractmethod
     def RestoreSnapshot(
         self,
-        request: _admin_pb2.SnapshotsRequest,
+        request: _admin_pb2.RestoreSnapshotRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.SnapshotsReply, _abc.Awaitable[_admin_pb2.SnapshotsReply]]: ...
+    ) -> _typing.Union[_admin_pb2.RestoreSnapshotReply, _abc.Awaitable[_admin_pb2.RestoreSnapshotReply]]: ...
 
     @_abc_1.abstractmethod
     def Status(
@@ -398,7 +434,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _admin_pb2.SetJunctionRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.Junction, _abc.Awaitable[_admin_pb2.Junction]]: ...
+    ) -> _typing.Union[_admin_pb2.SetJunctionReply, _abc.Awaitable[_admin_pb2.SetJunctionReply]]: ...
 
     @_abc_1.abstractmethod
     def ListJunctions(
@@ -510,7 +546,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _admin_pb2.OwnGrantsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.ListGrantsReply, _abc.Awaitable[_admin_pb2.ListGrantsReply]]:
+    ) -> _typing.Union[_admin_pb2.OwnGrantsReply, _abc.Awaitable[_admin_pb2.OwnGrantsReply]]:
         """those that the caller can use now; from any node, without a majority"""
 
     @_abc_1.abstractmethod
@@ -527,7 +563,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def SetGroup(
         self,
-        request: _admin_pb2.RaftGroup,
+        request: _admin_pb2.SetGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RaftGroup, _abc.Awaitable[_admin_pb2.RaftGroup]]:
         """sets `nodes` and `draining`; number 0 adds a group"""
@@ -570,7 +606,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _admin_pb2.SetBackupsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.BackupSettings, _abc.Awaitable[_admin_pb2.BackupSettings]]:
+    ) -> _typing.Union[_admin_pb2.SetBackupsReply, _abc.Awaitable[_admin_pb2.SetBackupsReply]]:
         """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
         Backups: docs/internals/backups.md
         """
@@ -593,7 +629,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def DeleteBackup(
         self,
-        request: _admin_pb2.Backup,
+        request: _admin_pb2.DeleteBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.DeleteBackupReply, _abc.Awaitable[_admin_pb2.DeleteBackupReply]]:
         """by `uuid` and `name`; with `volume` if the cluster has it"""
@@ -601,14 +637,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def KeptForBackups(
         self,
-        request: _admin_pb2.RunBackupRequest,
+        request: _admin_pb2.KeptForBackupsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.KeptForBackupsReply, _abc.Awaitable[_admin_pb2.KeptForBackupsReply]]: ...
 
     @_abc_1.abstractmethod
     def KeptData(
         self,
-        request: _admin_pb2.RunBackupRequest,
+        request: _admin_pb2.KeptDataRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.KeptDataReply, _abc.Awaitable[_admin_pb2.KeptDataReply]]: ...
 
@@ -700,7 +736,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def TransferLeadership(
         self,
-        request: _admin_pb2.MemberRequest,
+        request: _admin_pb2.TransferLeadershipRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.MembersReply, _abc.Awaitable[_admin_pb2.MembersReply]]:
         """name "" = the best follower"""

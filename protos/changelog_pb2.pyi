@@ -202,13 +202,13 @@ class FollowRequest(_message.Message):
 
     AFTER_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
-    OF_FIELD_NUMBER: _builtins.int
+    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     AFTER_NS_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """records with a greater index; 0 = from the beginning"""
     digest: _builtins.bytes
     """of the record `after`, to make sure that it is the same history; empty = not checked"""
-    of: _builtins.str
+    source_cluster: _builtins.str
     """Asked of a mirror, for a mirror of the same source: that source's records, as it had them. `after` and `digest` are of its
     records then, and the Batch speaks of them, too. UNAVAILABLE when this one does not follow it, or lacks the record `after`.
     the source's cluster; empty: the records of the cluster that answers
@@ -220,12 +220,12 @@ class FollowRequest(_message.Message):
         *,
         after: _builtins.int = ...,
         digest: _builtins.bytes = ...,
-        of: _builtins.str = ...,
+        source_cluster: _builtins.str = ...,
         after_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_ns", b"after_ns", "digest", b"digest", "of", b"of"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "after_ns", b"after_ns", "digest", b"digest", "source_cluster", b"source_cluster"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -709,7 +709,7 @@ Global___MirrorStatusRequest: _TypeAlias = MirrorStatusRequest  # noqa: Y015
 class MirrorStatusReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    MIRRORS_FIELD_NUMBER: _builtins.int
+    IS_MIRROR_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
@@ -736,11 +736,11 @@ class MirrorStatusReply(_message.Message):
     NEEDS_COPY_FIELD_NUMBER: _builtins.int
     THROUGH_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
-    CHOICE_FIELD_NUMBER: _builtins.int
-    HANDS_OVER_FIELD_NUMBER: _builtins.int
+    ONLY_BY_INODE_FIELD_NUMBER: _builtins.int
+    HANDING_OVER_FIELD_NUMBER: _builtins.int
     FORMER_STORE_FIELD_NUMBER: _builtins.int
     UNFINISHED_FIELD_NUMBER: _builtins.int
-    mirrors: _builtins.bool
+    is_mirror: _builtins.bool
     """false: the cluster is its own, and nothing of 2 to 9 is set"""
     source: _builtins.str
     """admin addresses"""
@@ -788,7 +788,7 @@ class MirrorStatusReply(_message.Message):
     """of a mirror: admin addresses of the mirror that its records come from; empty = from the source"""
     site: _builtins.str
     """of a mirror: as in KnownMirror"""
-    hands_over: _builtins.bool
+    handing_over: _builtins.bool
     """a switchover has paused this cluster until `replaced_by` owns the data"""
     former_store: _builtins.str
     """of an owner by a switchover: the own store of the cluster that it replaces"""
@@ -803,13 +803,13 @@ class MirrorStatusReply(_message.Message):
         """those that it has; none = all"""
 
     @_builtins.property
-    def choice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def only_by_inode(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """`only` as in SetStoreRequest, and so the same in all Raft groups"""
 
     def __init__(
         self,
         *,
-        mirrors: _builtins.bool = ...,
+        is_mirror: _builtins.bool = ...,
         source: _builtins.str = ...,
         source_cluster: _builtins.str = ...,
         index: _builtins.int = ...,
@@ -836,14 +836,14 @@ class MirrorStatusReply(_message.Message):
         needs_copy: _builtins.bool = ...,
         through: _builtins.str = ...,
         site: _builtins.str = ...,
-        choice: _abc.Iterable[_builtins.str] | None = ...,
-        hands_over: _builtins.bool = ...,
+        only_by_inode: _abc.Iterable[_builtins.str] | None = ...,
+        handing_over: _builtins.bool = ...,
         former_store: _builtins.str = ...,
         unfinished: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "hands_over", b"hands_over", "index", b"index", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "mirrors", b"mirrors", "needs_copy", b"needs_copy", "only", b"only", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "handing_over", b"handing_over", "index", b"index", "is_mirror", b"is_mirror", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "needs_copy", b"needs_copy", "only", b"only", "only_by_inode", b"only_by_inode", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1168,7 +1168,7 @@ class ReportRequest(_message.Message):
     NOW_NS_FIELD_NUMBER: _builtins.int
     THROUGH_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
-    OF_FIELD_NUMBER: _builtins.int
+    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     ANNOUNCED_FIELD_NUMBER: _builtins.int
     IN_PART_FIELD_NUMBER: _builtins.int
@@ -1187,7 +1187,7 @@ class ReportRequest(_message.Message):
     """as in KnownMirror"""
     node: _builtins.str
     """the identity of the mirror's node; only admin and read-write mirrors may name another"""
-    of: _builtins.str
+    source_cluster: _builtins.str
     """to that mirror, when the source cannot be reached: the source's id, to which it is passed on"""
     site: _builtins.str
     """As in KnownMirror:"""
@@ -1215,7 +1215,7 @@ class ReportRequest(_message.Message):
         now_ns: _builtins.int = ...,
         through: _builtins.str = ...,
         node: _builtins.str = ...,
-        of: _builtins.str = ...,
+        source_cluster: _builtins.str = ...,
         site: _builtins.str = ...,
         announced: _builtins.bool = ...,
         in_part: _builtins.bool = ...,
@@ -1228,7 +1228,7 @@ class ReportRequest(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "own_store", b"own_store", "site", b"site", "source", b"source", "through", b"through", "trouble", b"trouble", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "through", b"through", "trouble", b"trouble", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import FormatError
 
 MAGIC: Final = b"KEELDUMP"
-VERSION: Final = 1
+VERSION: Final = 2
 HEADER: Final = 1
 BATCH: Final = 2
 END: Final = 3

@@ -376,11 +376,11 @@ class PreviewPage(_message.Message):
 
     FILES_FIELD_NUMBER: _builtins.int
     TOTALS_FIELD_NUMBER: _builtins.int
-    NEARER_FIELD_NUMBER: _builtins.int
+    NESTED_POLICIES_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
     UNREADABLE_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
-    nearer: _builtins.int
+    nested_policies: _builtins.int
     """directories below the path that have their own policies"""
     ino: _builtins.int
     """of the path"""
@@ -401,14 +401,14 @@ class PreviewPage(_message.Message):
         *,
         files: _abc.Iterable[Global___DueFile] | None = ...,
         totals: _abc.Iterable[Global___RuleTotal] | None = ...,
-        nearer: _builtins.int = ...,
+        nested_policies: _builtins.int = ...,
         ino: _builtins.int = ...,
         unreadable: _builtins.int = ...,
         refused: _abc.Iterable[Global___RefusedEntry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "ino", b"ino", "nearer", b"nearer", "refused", b"refused", "totals", b"totals", "unreadable", b"unreadable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "ino", b"ino", "nested_policies", b"nested_policies", "refused", b"refused", "totals", b"totals", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

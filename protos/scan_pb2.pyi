@@ -25,17 +25,17 @@ class _Grouping:
 
 class _GroupingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Grouping.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
-    TOTAL: _Grouping.ValueType  # 0
-    USER: _Grouping.ValueType  # 1
-    GROUP: _Grouping.ValueType  # 2
-    DIRECTORY: _Grouping.ValueType  # 3
+    GROUPING_TOTAL: _Grouping.ValueType  # 0
+    GROUPING_USER: _Grouping.ValueType  # 1
+    GROUPING_GROUP: _Grouping.ValueType  # 2
+    GROUPING_DIRECTORY: _Grouping.ValueType  # 3
 
 class Grouping(_Grouping, metaclass=_GroupingEnumTypeWrapper): ...
 
-TOTAL: Grouping.ValueType  # 0
-USER: Grouping.ValueType  # 1
-GROUP: Grouping.ValueType  # 2
-DIRECTORY: Grouping.ValueType  # 3
+GROUPING_TOTAL: Grouping.ValueType  # 0
+GROUPING_USER: Grouping.ValueType  # 1
+GROUPING_GROUP: Grouping.ValueType  # 2
+GROUPING_DIRECTORY: Grouping.ValueType  # 3
 Global___Grouping: _TypeAlias = Grouping  # noqa: Y015
 
 @_typing.final
@@ -65,13 +65,13 @@ class ScanRequest(_message.Message):
         usage: Global___Grouping.ValueType = ...,
         bucket: Global___Grouping.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bucket", b"bucket", "find", b"find", "usage", b"usage", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bucket", b"bucket", "find", b"find", "kind", b"kind", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket", b"bucket", "find", b"find", "path", b"path", "usage", b"usage", "volume", b"volume", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket", b"bucket", "find", b"find", "kind", b"kind", "path", b"path", "usage", b"usage", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["find", "usage", "bucket"]  # noqa: Y015
-    _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["find", "usage", "bucket"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___ScanRequest: _TypeAlias = ScanRequest  # noqa: Y015
 

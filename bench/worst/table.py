@@ -570,6 +570,7 @@ WITHOUT_ROW: Final = {
             "Admin.CreateVolume",
             "CreateVolume",
             "Admin.Finalize",
+            "Admin.KeepLeadership",
         ),
         *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
         *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore", "MirrorSource", "Admin.Introduce"),
@@ -581,8 +582,10 @@ WITHOUT_ROW: Final = {
     "it needs a store; one step is the first half of `compact_chunk`, and the rest is paced": ("check_copy",),
     "they carry the requests about snapshots above": ("Admin.ReadSnapshots", "Admin.ChangeSnapshots", "Admin.RestoreSnapshot"),
     "only servers send their keys, in batches of a bounded size": (
-        *("Admin.MoveVolume", "Admin.MoveStep", "LeaveVolume", "ReceiveVolume", "RaiseNumbers"),
+        *("Admin.MoveVolume", "Admin.AbortMove", "Admin.GetMove"),
+        *("Admin.MoveStep", "LeaveVolume", "ReceiveVolume", "RaiseNumbers"),
     ),
     "they need a store with classes; the walk is paced, and a batch has 64 slices": ("Admin.RecallFiles", "ChangeClasses"),
+    "it only waits for the store": ("Admin.FlushBackups",),
     "it applies one of the entries above": ("MirrorRecord",),
 }

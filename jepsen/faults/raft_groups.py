@@ -37,7 +37,7 @@ class _Move(NamedTuple):
 def _choose(cluster: Cluster, admin: AdminClient, rng: random.Random) -> _Move:
     """Raises ClientError."""
     volume = rng.choice(cluster.volumes)
-    source = admin.move_volume(volume).group
+    source = admin.move_status(volume).group
     return _Move(volume, source, rng.choice([group for group in cluster.raft_groups if group != source]))
 
 
@@ -78,7 +78,7 @@ def move_and_abort(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     move = _choose(cluster, cluster.admin, rng)
     cluster.admin.move_volume(move.volume, move.target)
     time.sleep(rng.random() * _MIDDLE_S / 2)
-    cluster.admin.move_volume(move.volume, abort=True)
+    cluster.admin.abort_move(move.volume)
     return Fault(str(move), lambda: "too late, it is there" if cluster.await_rest(move.volume) == move.target else "aborted")
 
 
@@ -95,7 +95,7 @@ def moving(cluster: Cluster, rng: random.Random, note: Callable[[Kind, str], Non
         status = None
         while (status is None or status.phase != AT_REST) and not ending.wait(_LOOK_S):
             with contextlib.suppress(ClientError):
-                status = admin.move_volume(move.volume)
+                status = admin.move_status(move.volume)
         if status is not None and status.group == move.target:
             note(OK, f"{move} (it is there)")
         else:

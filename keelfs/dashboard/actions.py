@@ -93,9 +93,7 @@ def _delete_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> s
 
 
 def _restore_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> str:
-    done = json.loads(
-        client.snapshots("RestoreSnapshot", query.text("volume"), query.raw("path"), query.raw("snapshot")).response
-    )
+    done = json.loads(client.restore_snapshot(query.text("volume"), query.raw("path"), query.raw("snapshot")))
     undo = f" The snapshot {done['undo']} has the state before." if done["undo"] else ""
     warnings = "".join(f" Warning: {line}." for line in done["warnings"])
     return f"{done['restored']:,} restored and {done['removed']:,} removed.{undo}{warnings}"

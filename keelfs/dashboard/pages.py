@@ -240,7 +240,7 @@ async def backups(visit: Visit) -> Shown:
 
 async def mirrors(visit: Visit) -> Shown:
     own = await visit.ask(questions.MIRROR)
-    known = [] if own.mirrors else await visit.ask(questions.MIRRORS)
+    known = [] if own.is_mirror else await visit.ask(questions.MIRRORS)
     rows = [(mirror, next(mirror_health.at_source([mirror]), None)) for mirror in known]
     return {"own": own, "findings": list(mirror_health.at_mirror(own)), "known": rows}
 

@@ -34,7 +34,7 @@ class AdminDirectory:
     def __init__(self, client: AdminClient, volume: str, path: bytes, reads: int = sys.maxsize) -> None:
         self._client, self._volume, self._path, self._reads = client, volume, path, reads
         try:
-            found = client.snapshots("ReadSnapshots", volume, path)
+            found = client.read_snapshots(volume, path)
         except ClientError as error:
             if error.errno != errno.ENOENT:
                 raise
@@ -52,15 +52,12 @@ class AdminDirectory:
         self._reads -= 1
         if self._reads < 0:
             raise ClientError("too much has changed for this page; use `keelfs snapshot diff`")
-        return self._ask("ReadSnapshots", request)
+        return pb.Response.FromString(
+            self._client.read_snapshots(self._volume, self._path, request.SerializeToString()).response
+        )
 
     async def change(self, request: pb.Request) -> pb.Response:
-        return self._ask("ChangeSnapshots", request)
-
-    def _ask(self, method: str, request: pb.Request) -> pb.Response:
-        return pb.Response.FromString(
-            self._client.snapshots(method, self._volume, self._path, request.SerializeToString()).response
-        )
+        return pb.Response.FromString(self._client.change_snapshots(self._volume, self._path, request.SerializeToString()))
 
 
 def listed(client: AdminClient, volume: str, path: bytes) -> SnapshotList:

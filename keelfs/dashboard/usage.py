@@ -26,7 +26,7 @@ def scanned(line: VisitorAccess, volume: str, path: bytes) -> UsageCharts:
     """Sum up a tree, which may take minutes. Raises ClientError."""
     cells, skipped = list[scan_pb2.UsageCell](), 0
     with line.client(patient=True) as client:
-        for piece in client.scan(scan_pb2.ScanRequest(volume=volume, path=path, usage=scan_pb2.USER)):
+        for piece in client.scan(scan_pb2.ScanRequest(volume=volume, path=path, usage=scan_pb2.GROUPING_USER)):
             if line.clients.is_stopping:  # the process cannot end before this thread
                 raise ClientError("the dashboard is stopping")
             cells += piece.cells

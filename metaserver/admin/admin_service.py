@@ -96,13 +96,13 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         pending = {} if call.is_polling else await status.pending_deletion_counts(self._txn)
         reply = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources))
         describer = VolumeDescriber(self._resources, pending)
-        txn, attaching = self._txn, request.attaching and check_volume_name(request.attaching)
+        txn, target = self._txn, request.junction_target and check_volume_name(request.junction_target)
         found = list(reads.volumes(txn))
         if reply.has_groups:  # in one step with the list, so that each volume is in one of the three
             reply.unlisted.extend(catalog.names(txn, keys.VOLUME_NAME) - {volume.name for volume in found})
             reply.placed.extend(catalog.names(txn, keys.PLACE) if catalog.own_group(txn) == catalog.FIRST else ())
         async for volume in paced(found):
-            if not attaching or txn.get(keys.junction(volume.id, attaching)) is not None:
+            if not target or txn.get(keys.junction(volume.id, target)) is not None:
                 describer.describe(volume, reply.volumes.add())
         return reply
 
@@ -191,7 +191,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     # --- junctions ---
 
     @answering
-    async def SetJunction(self, request: admin_pb2.SetJunctionRequest, call: Call) -> admin_pb2.Junction:
+    async def SetJunction(self, request: admin_pb2.SetJunctionRequest, call: Call) -> admin_pb2.SetJunctionReply:
         leader_state = self._owner_state()
         await self._reported(request.volume)
         volume = self._find(request.volume)
@@ -210,30 +210,30 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     # --- snapshots ---
 
     @answering
-    async def ReadSnapshots(self, request: admin_pb2.SnapshotsRequest, call: Call) -> admin_pb2.SnapshotsReply:
+    async def ReadSnapshots(self, request: admin_pb2.ReadSnapshotsRequest, call: Call) -> admin_pb2.ReadSnapshotsReply:
         overdue = self._leader_state().overdue_schedules
-        directory, scope = await self._directory_of(request, call)
+        directory, scope = await self._directory_of(request.volume, request.path, call)
         failing = overdue.get(directory.volume, {}).get(directory.ino)
         response = snapshot_admin.read(self._txn, scope, request.request).SerializeToString() if request.request else b""
-        return admin_pb2.SnapshotsReply(response=response, ino=directory.ino, overdue=failing.why if failing else "")
+        return admin_pb2.ReadSnapshotsReply(response=response, ino=directory.ino, overdue=failing.why if failing else "")
 
     @answering
-    async def ChangeSnapshots(self, request: admin_pb2.SnapshotsRequest, call: Call) -> admin_pb2.SnapshotsReply:
+    async def ChangeSnapshots(self, request: admin_pb2.ChangeSnapshotsRequest, call: Call) -> admin_pb2.ChangeSnapshotsReply:
         leader_state = self._leader_state()
-        directory, scope = await self._directory_of(request, call)
+        directory, scope = await self._directory_of(request.volume, request.path, call)
         response = await snapshot_admin.change(self._txn, leader_state, directory, scope, request.request, call.identity)
-        return admin_pb2.SnapshotsReply(response=response.SerializeToString())
+        return admin_pb2.ChangeSnapshotsReply(response=response.SerializeToString())
 
     @answering
-    async def RestoreSnapshot(self, request: admin_pb2.SnapshotsRequest, call: Call) -> admin_pb2.SnapshotsReply:
+    async def RestoreSnapshot(self, request: admin_pb2.RestoreSnapshotRequest, call: Call) -> admin_pb2.RestoreSnapshotReply:
         self._leader_state()
-        await self._directory_of(request, call)
-        done = await snapshot_admin.restore(self._resources, request.volume, request.path, request.request)
-        return admin_pb2.SnapshotsReply(response=done)
+        await self._directory_of(request.volume, request.path, call)
+        done = await snapshot_admin.restore(self._resources, request.volume, request.path, request.snapshot)
+        return admin_pb2.RestoreSnapshotReply(result_json=done.decode())
 
-    async def _directory_of(self, request: admin_pb2.SnapshotsRequest, call: Call) -> tuple[Inode, GrantScope | None]:
-        await self._reported(request.volume, call)
-        return self._seen(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
+    async def _directory_of(self, volume: str, path: bytes, call: Call) -> tuple[Inode, GrantScope | None]:
+        await self._reported(volume, call)
+        return self._seen(admin_pb2.InodeInfoRequest(volume=volume, path=path), call)
 
     # --- dumps ---
 

@@ -43,11 +43,11 @@ class BackupAdmin(AdminPortService):
     async def GetBackups(self, request: admin_pb2.GetBackupsRequest, context: object) -> admin_pb2.BackupSettings:
         await self._current()
         reply = _told(backups.settings(self._txn))
-        reply.belong_in = mirror.backups_belong_in(self._txn)
+        reply.intended_store = mirror.backups_belong_in(self._txn)
         return reply
 
     @answering
-    async def SetBackups(self, request: admin_pb2.SetBackupsRequest, call: Call) -> admin_pb2.BackupSettings:
+    async def SetBackups(self, request: admin_pb2.SetBackupsRequest, call: Call) -> admin_pb2.SetBackupsReply:
         leader_state, catalog = self._owner_state(), self._original()
         if not leader_state.owns_data():
             raise AdminError(errno.EROFS, "mirror", "this cluster does not own its data; set up backups at the one that does")
@@ -55,19 +55,19 @@ class BackupAdmin(AdminPortService):
             await self._current()
             before = backups.settings(self._txn)
             if request.unless_set and before is not None:
-                return _told(before)
+                return admin_pb2.SetBackupsReply(archive=before.archive, store=before.store, secret=before.secret)
             turn = succession.switchover(self._txn) if mirror.backups_belong_in(self._txn) else None
             last_writer = self._resources.cluster_id() if turn is None else turn.cluster
             wanted = await self._prepare(request, before) if request.store else BackupSettings()
             require_success(await leader_state.writes.call(wanted.op(), by=call.identity))
         _log.info("backups are set up" if wanted.store else "backups are off", store=wanted.store, archive=wanted.archive)
-        reply = _told(wanted)
+        reply = admin_pb2.SetBackupsReply(archive=wanted.archive, store=wanted.store, secret=wanted.secret)
         reply.groups_behind.extend(await catalog.unconfirmed())
         if before is not None and before.store and before != wanted:
             why = f"its backups go to {wanted.store}, as {wanted.archive}" if wanted.store else "its backups were turned off"
             with contextlib.suppress(*FAILURES):  # often that store is why the settings change
                 async with asyncio.timeout(WAIT_S / 2):
-                    reply.has_ended_former = await in_thread(_end, before, wanted, last_writer, why)
+                    reply.former_archive_ended = await in_thread(_end, before, wanted, last_writer, why)
         with contextlib.suppress(FsError):  # the status reports a first base that fails or takes long
             await leader_state.archiver.flush(WAIT_S)
         return reply
@@ -94,20 +94,24 @@ class BackupAdmin(AdminPortService):
             ) from error
 
     @answering
+    async def FlushBackups(self, request: admin_pb2.FlushBackupsRequest, context: object) -> admin_pb2.FlushBackupsReply:
+        leader_state = self._owner_state()
+        await self._reported()
+        if request.whole_log:
+            leader_state.archiver.want_all()
+        await leader_state.archiver.flush()
+        return admin_pb2.FlushBackupsReply()
+
+    @answering
     async def RunBackup(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.Backup:
         leader_state = self._owner_state()
         await self._reported(request.volume)
-        if not request.volume:
-            if request.whole_log:
-                leader_state.archiver.want_all()
-            await leader_state.archiver.flush()
-            return admin_pb2.Backup()
         if not (volume := self._find(request.volume)).is_live:
             raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is being loaded or destroyed")
         return await leader_state.volume_backups.back_up(volume)
 
     @answering
-    async def DeleteBackup(self, request: admin_pb2.Backup, context: object) -> admin_pb2.DeleteBackupReply:
+    async def DeleteBackup(self, request: admin_pb2.DeleteBackupRequest, context: object) -> admin_pb2.DeleteBackupReply:
         if not (request.uuid.isascii() and request.uuid.isalnum()):
             raise AdminError(errno.EINVAL, "invalid", "the call must name a volume by its uuid")
         if request.volume:
@@ -116,7 +120,7 @@ class BackupAdmin(AdminPortService):
         return admin_pb2.DeleteBackupReply(had_snapshot=had_snapshot)
 
     @answering
-    async def KeptForBackups(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.KeptForBackupsReply:
+    async def KeptForBackups(self, request: admin_pb2.KeptForBackupsRequest, context: object) -> admin_pb2.KeptForBackupsReply:
         leader_state = self._leader_state()
         await self._current()
         volume = self._find(request.volume)
@@ -124,7 +128,7 @@ class BackupAdmin(AdminPortService):
         return admin_pb2.KeptForBackupsReply(slices_below=below)
 
     @answering
-    async def KeptData(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.KeptDataReply:
+    async def KeptData(self, request: admin_pb2.KeptDataRequest, context: object) -> admin_pb2.KeptDataReply:
         leader_state = self._owner_state()
         await self._current()
         volume = self._find(request.volume)
@@ -178,7 +182,7 @@ def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb
         told.archive, told.store, told.key_id = settings.archive, settings.store, key_id(settings.secret)
         told.since_s, told.lag_ms = settings.since_s, int(archiver.lag_s * 1000)
         told.error, told.is_full = archiver.error or leader_state.audits.error, archiver.stalled is not None
-        told.has_state, told.belong_in = leader_state.audits.has_state, mirror.backups_belong_in(resources.store)
+        told.has_state, told.intended_store = leader_state.audits.has_state, mirror.backups_belong_in(resources.store)
         told.rehearsed_s, told.rehearsal_error = last.at_s, last.error
         told.rehearsal_warning = leader_state.rehearsals.trouble or last.warning
     return told

@@ -122,7 +122,7 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows(
         "Admin", "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant", CallRule(logged=True, shows=True)
     ),
-    **_rows("Admin", "CreateVolume Repair Finalize", CallRule(logged=True)),
+    **_rows("Admin", "CreateVolume Repair Finalize KeepLeadership", CallRule(logged=True)),
     **_rows(
         "Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", CallRule(logged=True)
     ),
@@ -130,7 +130,7 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "SetBackups GetBackups DeleteBackup NoteRehearsal", CallRule(logged=True)),
     "Admin.ListGroups": CallRule(_MIRROR + _OPERATOR),
     "Admin.SetGroup": CallRule(logged=True),
-    **_rows("Admin", "MoveVolume MoveStep Introduce", CallRule()),
+    **_rows("Admin", "MoveVolume AbortMove GetMove MoveStep Introduce", CallRule()),
     **_rows("Admin", "ReadCatalog SetPlace", CallRule()),
     "Admin.ListGrants": CallRule(exempt=lambda name, request: bool(request.name == name)),
     "Admin.RevokeToken": CallRule(_MOUNT, shows=True),
@@ -140,7 +140,7 @@ RULES: Final[dict[str, CallRule]] = {
     "Admin.Status": CallRule(_OPERATOR, hide=_hide_in_status),
     **_rows("Admin", "Checkpoint MarkDigest Digest", CallRule(_OPERATOR)),
     "Admin.EvictSession": CallRule(_OPERATOR, logged=True),
-    "Admin.RunBackup": CallRule(_OPERATOR, logged=True),
+    **_rows("Admin", "RunBackup FlushBackups", CallRule(_OPERATOR, logged=True)),
     "Admin.SetVolume": CallRule(_OPERATOR, _only_schedule, _hide_in_volumes, logged=True, shows=True),
     "Admin.Members": CallRule(_MIRROR + _OPERATOR),
     "Admin.GetVolume": CallRule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
@@ -190,5 +190,5 @@ VISITS: Final = frozenset(
 )
 ACTIONS: Final = frozenset(
     {"Admin.RunBackup", "Admin.SetQuota", "Admin.TransferLeadership", "Admin.Restore", "Admin.ListTrash", "Admin.InodeInfo"}
-    | {"Admin.ChangeSnapshots", "Admin.RestoreSnapshot"}
+    | {"Admin.ChangeSnapshots", "Admin.RestoreSnapshot", "Admin.KeepLeadership"}
 )

@@ -87,7 +87,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
 
     @streaming
     async def Follow(self, request: changelog_pb2.FollowRequest, context: object) -> AsyncGenerator[changelog_pb2.Batch, None]:
-        if request.of:
+        if request.source_cluster:
             async for batch in self._second_hand(request):
                 yield batch
             return
@@ -108,7 +108,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         at = mirror.find(self._txn)
         if at is not None and at.volumes:
             raise AdminError(errno.EAGAIN, "nothing-more", "this mirror has only some of its source's volumes")
-        found = ChainedFeed(request.of, request.after, request.digest)
+        found = ChainedFeed(request.source_cluster, request.after, request.digest)
         async for piece in self._pieces(self._log().before(request.after_ns), b""):
             reported, batch = self._leadership.source_report(), changelog_pb2.Batch()
             if reported is None:

@@ -135,13 +135,16 @@ class ClusterAdmin(AdminPortService):
         return self.members()
 
     @answering
-    async def TransferLeadership(self, request: admin_pb2.MemberRequest, context: object) -> admin_pb2.MembersReply:
+    async def TransferLeadership(self, request: admin_pb2.TransferLeadershipRequest, context: object) -> admin_pb2.MembersReply:
         self._leader_state()
-        if request.keep:
-            self._chosen_term = self._resources.replicator.status().term
-        else:
-            name = await self._cluster.transfer(request.name)
-            _log.info("leadership was transferred", to=name)
+        name = await self._cluster.transfer(request.name)
+        _log.info("leadership was transferred", to=name)
+        return self.members()
+
+    @answering
+    async def KeepLeadership(self, request: admin_pb2.KeepLeadershipRequest, context: object) -> admin_pb2.MembersReply:
+        self._leader_state()
+        self._chosen_term = self._resources.replicator.status().term
         return self.members()
 
     @answering
@@ -177,7 +180,7 @@ class ClusterAdmin(AdminPortService):
     async def MarkDigest(self, request: admin_pb2.MarkDigestRequest, context: object) -> admin_pb2.MarkDigestReply:
         """Log a marker."""
         self._leader_state()
-        payload = marks.encode(marks.KeyRange(self._local.end_of(request.follows) or marks.shown(request.after)))
+        payload = marks.encode(marks.KeyRange(self._local.end_of(request.previous_index) or marks.shown(request.after)))
         return admin_pb2.MarkDigestReply(index=await self._local.mark(payload), state_keys=self._resources.store.stat().entries)
 
     @answering

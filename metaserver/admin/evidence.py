@@ -46,7 +46,7 @@ async def collect(
         is_paused = succession.pause(resources.store) is not None
         if leader_state is not None and (is_paused or leader_state.owns_data()):
             unfinished = switchover.unfinished(resources.store)
-            evidence.mirror.CopyFrom(changelog_pb2.MirrorStatusReply(hands_over=is_paused, unfinished=unfinished))
+            evidence.mirror.CopyFrom(changelog_pb2.MirrorStatusReply(handing_over=is_paused, unfinished=unfinished))
         predecessor = leader_state.predecessor if isinstance(leader_state, LeaderState) and leader_state.owns_data() else None
         if predecessor is not None and predecessor.knows_rival:
             evidence.rival = predecessor.trouble
@@ -58,7 +58,7 @@ async def collect(
 def _mirroring(state: MirrorState, position: mirror.Mirror) -> changelog_pb2.MirrorStatusReply:
     follower = state.follower
     return changelog_pb2.MirrorStatusReply(
-        mirrors=True,
+        is_mirror=True,
         source=position.source,
         lag_ms=follower.behind_ns(position) // 1_000_000,
         silent_ms=int(follower.silent_s * 1000),

@@ -68,8 +68,8 @@ class GrantAdmin(AdminPortService):
         )
 
     @answering
-    async def OwnGrants(self, request: admin_pb2.OwnGrantsRequest, call: Call) -> admin_pb2.ListGrantsReply:
-        return admin_pb2.ListGrantsReply(grants_json=map(grants.encode, self._resources.policy.grants(call.caller)))
+    async def OwnGrants(self, request: admin_pb2.OwnGrantsRequest, call: Call) -> admin_pb2.OwnGrantsReply:
+        return admin_pb2.OwnGrantsReply(grants_json=map(grants.encode, self._resources.policy.grants(call.caller)))
 
     @answering
     async def RevokeGrant(self, request: admin_pb2.RevokeGrantRequest, call: Call) -> admin_pb2.RevokeGrantReply:

@@ -39,14 +39,14 @@ class GroupAdmin(ClusterAdmin):
 
     @answering
     async def ListGroups(self, request: admin_pb2.ListGroupsRequest, context: object) -> admin_pb2.ListGroupsReply:
-        if request.copied:
+        if request.local:
             return admin_pb2.ListGroupsReply(groups=self._known_groups(), own=self._resources.config.group)
         leader_state = self._leader_state() if request.at_leader else self._leadership.leader_state
         kept = leader_state.catalog if leader_state is not None and isinstance(leader_state.catalog, Original) else None
         return admin_pb2.ListGroupsReply(groups=original.described(self._resources, kept))
 
     @answering
-    async def SetGroup(self, request: admin_pb2.RaftGroup, call: Call) -> admin_pb2.RaftGroup:
+    async def SetGroup(self, request: admin_pb2.SetGroupRequest, call: Call) -> admin_pb2.RaftGroup:
         async with self._setting_group:
             writes = self._leader_state().writes
             await self._finalize_if_new(call)
@@ -56,7 +56,7 @@ class GroupAdmin(ClusterAdmin):
         _log.info("Raft group set", number=op.number, nodes=op.nodes, draining=op.draining)
         return next(one for one in original.described(self._resources, self._original()) if one.number == op.number)
 
-    def _group_wanted(self, request: admin_pb2.RaftGroup) -> ops.SetGroup:
+    def _group_wanted(self, request: admin_pb2.SetGroupRequest) -> ops.SetGroup:
         """Check a request, and build its operation. A new group's founder is this node, if a member, or else its first node."""
         members, known = {one.name: one for one in self._resources.members()}, catalog.groups(self._txn)
         number, nodes = request.number or max(len(known), FIRST) + 1, tuple(dict.fromkeys(request.nodes))

@@ -31,7 +31,7 @@ _LEVELS_STEP: Final = 1000
 
 async def change(
     txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.SetJunctionRequest, by: str, claims: Claims
-) -> admin_pb2.Junction:
+) -> admin_pb2.SetJunctionReply:
     """Set or remove the junction at a path. Raises FsError."""
     if len(request.path) > wire.PATH_BYTES_MAX or len(request.target) > wire.PATH_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG, "the path or the volume's name is too long")
@@ -46,7 +46,7 @@ async def change(
     hides = names_of(barriers.own_protection(txn, parent, covered, ops.ROOT)) if covered and is_plain_directory else ""
     result = await writes.call(ops.SetJunction(parent.ino, name, request.target), by=by)
     require_success(result)
-    return admin_pb2.Junction(path=b"/" + request.path.strip(b"/"), target=request.target, hides=hides)
+    return admin_pb2.SetJunctionReply(hidden_protection=hides)
 
 
 async def below(txn: ReadTxn, volume: int, top: int) -> AsyncGenerator[tuple[str, int], None]:

@@ -56,7 +56,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         follower = leader_state.follower
         reported = follower.source_report
         return changelog_pb2.MirrorStatusReply(
-            mirrors=True,
+            is_mirror=True,
             source=at.source,
             source_cluster=at.cluster,
             index=at.index,
@@ -89,10 +89,10 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if isinstance(leader_state, MirrorState):
             reply.trouble = leader_state.follower.source_report.trouble
         if after is not None:
-            reply.hands_over = bool(after.former_store)
+            reply.handing_over = bool(after.former_store)
             reply.replaced_by, reply.replaced_by_cluster = after.source, after.cluster
             # A cluster that took its data back from this one has nothing that this one wrote.
-            took_back = before is not None and before.cluster == after.cluster and not (after.index or reply.hands_over)
+            took_back = before is not None and before.cluster == after.cluster and not (after.index or reply.handing_over)
             reply.replaced_at = before.at if before is not None and took_back else after.index or after.at - 1
         return reply
 

@@ -1,4 +1,4 @@
-"""The administrative calls of a volume's move: one for the command, and one with which the source sends its steps."""
+"""The administrative calls of a volume's move: three for the command, and one with which the source sends its steps."""
 
 from __future__ import annotations
 
@@ -38,13 +38,29 @@ class MoveAdmin(GroupAdmin):
 
     @answering
     async def MoveVolume(self, request: admin_pb2.MoveVolumeRequest, call: Call) -> admin_pb2.MoveStatus:
-        leader_state = self._leader_state()
+        volume = await self._current_volume(request.volume)
+        leader_state = self._owner_state()
+        await self._begin(leader_state, volume, request.group, call.identity, replace_copy=request.replace_copy)
+        return self._move_status(leader_state, volume)
+
+    @answering
+    async def AbortMove(self, request: admin_pb2.AbortMoveRequest, call: Call) -> admin_pb2.MoveStatus:
+        volume = await self._current_volume(request.volume)
+        leader_state = self._owner_state()
+        await self._abort(leader_state, volume, call.identity, force=request.force)
+        return self._move_status(leader_state, volume)
+
+    @answering
+    async def GetMove(self, request: admin_pb2.GetMoveRequest, context: object) -> admin_pb2.MoveStatus:
+        return self._move_status(self._leader_state(), await self._current_volume(request.volume))
+
+    async def _current_volume(self, name: str) -> Volume:
+        """Find a volume at the leader, even while a move has paused it."""
+        self._leader_state()
         await self._current()
-        volume = self._find(request.volume, frozen=True)
-        if request.abort:
-            await self._abort(self._owner_state(), volume, call.identity, force=request.force)
-        elif request.group:
-            await self._begin(self._owner_state(), volume, request.group, call.identity, replace_copy=request.replace_copy)
+        return self._find(name, frozen=True)
+
+    def _move_status(self, leader_state: ElectedState, volume: Volume) -> admin_pb2.MoveStatus:
         move = moves.find(self._txn, volume.id)
         reply = admin_pb2.MoveStatus(group=self._resources.config.group, phase=move.phase.word, aborted=move.why)
         reply.other_group = move.group if move.is_under_way else 0

@@ -112,7 +112,7 @@ class PolicyAdmin(AdminPortService):
                     yield page
         yield policy_pb2.PreviewPage(
             totals=preview.totals.values(),
-            nearer=len(nearer),
+            nested_policies=len(nearer),
             ino=inode.ino,
             unreadable=preview.unreadable,
             refused=preview.refused.messages(),

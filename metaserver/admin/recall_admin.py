@@ -32,5 +32,5 @@ class RecallAdmin(AdminPortService):
         require_no_link(top)
         settings = self._find(request.volume).settings_json
         has_classes = len(StoreClasses.of(settings).known) > 1 or bool(parse_object(settings).get("far_store"))
-        recall = TreeRecall(self._txn, mover.of(top.volume), subtree, checks_all=request.checks_all and has_classes)
+        recall = TreeRecall(self._txn, mover.of(top.volume), subtree, check_all=request.check_all and has_classes)
         return await recall.run(top, self._walk_turns)

@@ -26,7 +26,7 @@ from keelfs.metaserver.replica import state_reader
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.scans.reports import selection_of
 from keelfs.protos import admin_pb2
-from keelfs.protos.scan_pb2 import DIRECTORY, ScanOrder, ScanPiece, ScanRequest
+from keelfs.protos.scan_pb2 import GROUPING_DIRECTORY, ScanOrder, ScanPiece, ScanRequest
 
 #: Running scans at this node: all, those of tenants with one name, and those of one user of that name.
 SCANS_MAX: Final = 3
@@ -71,7 +71,7 @@ class ScanAdmin(AdminPortService):
         if request.HasField("bucket"):
             if scope is not None and not scope.subtree.is_whole:
                 raise Denied("the bucket holds the data of all users, so you cannot see its figures; ask an administrator")
-            if top.ino != self._find(request.volume).root or request.bucket == DIRECTORY:
+            if top.ino != self._find(request.volume).root or request.bucket == GROUPING_DIRECTORY:
                 raise AdminError(errno.EINVAL, "bad-path", "directories share objects, so --bucket needs the volume's root")
         request.DiscardUnknownFields()  # the order must fit into an argument
         order = ScanOrder(request=request, top=top.ino, now_ns=self._resources.time.wall_ns())

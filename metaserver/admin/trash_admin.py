@@ -91,10 +91,10 @@ def _entries(txn: ReadTxn, directory: int) -> Iterator[ListingEntry]:
         yield from entries
 
 
-def _trashed(txn: ReadTxn, entry: ListingEntry) -> admin_pb2.Trashed:
+def _trashed(txn: ReadTxn, entry: ListingEntry) -> admin_pb2.TrashEntry:
     assert entry.inode is not None
     parent, name = trash.origin_of(entry.name, txn.get(keys.xattr(entry.dentry.ino, trash.FULL_NAME)))
-    return admin_pb2.Trashed(
+    return admin_pb2.TrashEntry(
         entry=entry.name, ino=entry.dentry.ino, parent=parent, name=name, attr=wire.encode_attr(entry.inode)
     )
 
@@ -111,10 +111,10 @@ async def restore(
     while moves := request.moves[len(outcomes) : len(outcomes) + MOVES_STEP]:
         count = moves_per_entry(txn, [one.parent for one in moves])
         outcomes += await asyncio.gather(*[_move(txn, writes, volume, one, by) for one in moves[:count]])
-    return admin_pb2.RestoreReply(moved=[admin_pb2.Moved(errno=one.errno, detail=one.detail) for one in outcomes])
+    return admin_pb2.RestoreReply(moved=[admin_pb2.RestoreResult(errno=one.errno, detail=one.detail) for one in outcomes])
 
 
-async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Move, by: str) -> ops.Result:
+async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.RestoreMove, by: str) -> ops.Result:
     """Rename an entry out of the trash. A step submits all its renames at once, so they share a log entry, in order."""
     try:
         source, target = reads.getattr(txn, move.directory), reads.getattr(txn, move.parent)

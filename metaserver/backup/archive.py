@@ -51,7 +51,7 @@ FOLDER: Final = "_backups"
 OBJECT_BYTES: Final = 8 << 20
 #: No message is larger: the last record of a segment has at most 80 MiB.
 _MESSAGE_BYTES_MAX: Final = 128 << 20
-_MAGIC: Final = b"KEELBAK1"
+_MAGIC: Final = b"KEELBAK2"
 _KEY_AT: Final = len(_MAGIC) + 8
 _BODY_AT: Final = _KEY_AT + cipher.WRAPPED_BYTES
 _READ_AHEAD: Final = 16

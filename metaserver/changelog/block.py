@@ -23,7 +23,7 @@ from keelfs.core.chain import DIGEST_BYTES, NO_DIGEST
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.raft.errors import LogCorrupt
 
-VERSION: Final = 1
+VERSION: Final = 2
 
 #: A block is complete when its records reach this size. A larger record gets a block of its own.
 BLOCK_BYTES: Final = 512 << 10

@@ -35,12 +35,12 @@ from keelfs.protos import admin_pb2
 class TreeRecall:
     """One request. `subtree`: what the caller may see, if that is limited."""
 
-    def __init__(self, txn: ReadTxn, mover: VolumeMover, subtree: Subtree | None, *, checks_all: bool) -> None:
+    def __init__(self, txn: ReadTxn, mover: VolumeMover, subtree: Subtree | None, *, check_all: bool) -> None:
         self._txn = txn
         self._shown = WithSnapshots(txn)
         self._mover = mover
         self._subtree = subtree
-        self._checks_all = checks_all
+        self._check_all = check_all
         self._reply: Final = admin_pb2.RecallFilesReply()
         self._batch: dict[int, tuple[int, bytes]] = {}  # by slice: its size, and the key of an owner
 
@@ -91,10 +91,10 @@ class TreeRecall:
                 reply.bytes += length
                 if change is not None and not change.name:
                     reply.waiting_bytes += length
-                    if not self._checks_all and (failure := self._mover.failure_of(slice_id)):
+                    if not self._check_all and (failure := self._mover.failure_of(slice_id)):
                         reply.failure = failure.detail
                         reply.failed_bytes += 0 if failure.errno == errno.EAGAIN else length
-                elif change is not None or self._checks_all or slice_classes.class_of(self._txn, slice_id):
+                elif change is not None or self._check_all or slice_classes.class_of(self._txn, slice_id):
                     reply.waiting_bytes += length
                     self._batch[slice_id] = size, self._owner(inode.ino, keys.short_at(key, 9))
                 yield
@@ -112,5 +112,5 @@ class TreeRecall:
             sizes, chunks = zip(*batch.values(), strict=True)
             begun = await self._mover.propose(ChangeClasses(self._mover.volume, "", tuple(batch), sizes, chunks))
             self._reply.has_changed |= begun < len(batch)
-        if batch or self._checks_all:
+        if batch or self._check_all:
             self._mover.hurry()

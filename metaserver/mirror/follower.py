@@ -178,7 +178,7 @@ class Follower:
             request = changelog_pb2.FollowRequest(after=at.index, digest=at.digest)
             until_s = self._clock() + ASIDE_S if at.through else math.inf
             if address in at.through.split(","):
-                request.of, request.after_ns, until_s = at.cluster, at.now_ns, math.inf
+                request.source_cluster, request.after_ns, until_s = at.cluster, at.now_ns, math.inf
             stream = changelog_pb2_grpc.ChangelogStub(channel).Follow(request)
             while self._leader in ("", address) and self._clock() < until_s and certificates(self._tls) is used:
                 async with asyncio.timeout(_SILENT_MAX_S):

@@ -212,7 +212,7 @@ class Copying:
         whole = at.store.whole
         return {
             "store": at.store.url,
-            "choice": at.store.only,
+            "only_by_inode": at.store.only,
             "data_index": at.store.index if whole else 0,
             "data_lag_ms": max(at.now_ns - at.store.now_ns, 0) // 1_000_000 if whole and at.store.index < at.index else 0,
             "pending_bytes": self._told.pending_bytes,

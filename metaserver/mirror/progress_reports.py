@@ -60,11 +60,11 @@ class Reports:
     async def pass_on(self, request: changelog_pb2.ReportRequest) -> changelog_pb2.ReportReply:
         """Forward the report of another mirror that follows through this one. Raises AdminError when the source does not accept
         it."""
-        if request.of != self._cluster:
+        if request.source_cluster != self._cluster:
             raise AdminError(errno.EINVAL, "is-mirror", "this cluster is a mirror itself: follow its source")
         direct = changelog_pb2.ReportRequest()
         direct.CopyFrom(request)
-        direct.of = ""
+        direct.source_cluster = ""
         try:
             reply: changelog_pb2.ReportReply = await self._source.call("Report", direct)
         except CallFailed as error:
@@ -88,7 +88,7 @@ class Reports:
         self.uses.fill(request)
         self.trouble = failure = await self._tell(self._source, request)
         if failure and self._between is not None:
-            request.of = self._cluster
+            request.source_cluster = self._cluster
             failure = await self._tell(self._between, request)
         if failure and failure != self._last_failure:
             _log.warning("cannot report to the source which deleted data this mirror still needs", reason=failure)

@@ -69,7 +69,7 @@ def _require_complete(status: changelog_pb2.MirrorStatusReply, source: str) -> N
     if status.source_cluster != source or status.trouble:
         why = f"the mirror does not follow its source: {status.trouble or 'see `keelfs mirror status`'}"
         raise FsError(errno.EIO if status.needs_copy else errno.EAGAIN, why)
-    if status.volumes or status.choice or not status.store:
+    if status.volumes or status.only_by_inode or not status.store:
         advice = "it needs all volumes, and `keelfs mirror store` without --only"
         raise FsError(errno.EINVAL, f"the mirror does not keep its own copy of all data; {advice}")
     if status.lost_blocks:
@@ -109,7 +109,7 @@ async def take_over(resources: ServerResources, proposing: asyncio.Lock, fence: 
         if (at := mirror.find(resources.store)) is None:
             return
         source = await _status_at(resources, at.source)
-        if not source.hands_over or (source.epoch + 1, source.replaced_by_cluster) != (fence.epoch, fence.cluster):
+        if not source.handing_over or (source.epoch + 1, source.replaced_by_cluster) != (fence.epoch, fence.cluster):
             raise FsError(errno.ESTALE, "the source has taken its data back; run `keelfs mirror create --replace`")
         if at.store is None or at.store.only:
             raise FsError(errno.EINVAL, "this mirror no longer copies all data; run `keelfs mirror store` without --only")

@@ -140,7 +140,7 @@ class BucketSurvey:
         return BucketPart.TRASH if directory.is_removed(self._txn, self._volume.id, above) else BucketPart.LIVE
 
     def _add_chunk(self, inode: Inode, part: BucketPart, own: list[Extent]) -> None:
-        name = b"%d" % (inode.uid if self._by == scan_pb2.USER else inode.gid) if self._by and inode.ino else b""
+        name = b"%d" % (inode.uid if self._by == scan_pb2.GROUPING_USER else inode.gid) if self._by and inode.ino else b""
         for one in own:
             if one.slice not in self._waiting:
                 self._waiting[one.slice] = _Slice(one.size, one.inline, 1 + slices.further_owners(self._txn, one.slice))

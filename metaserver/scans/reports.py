@@ -146,8 +146,8 @@ class _Tally:
         self._uses = _CachedUses(txn, volume.id)
         self._classes = StoreClasses.of(volume.settings_json)
         self._has_classes = len(self._classes.known) > 1 and slice_classes.has_any(txn)
-        self._by_directory = order.request.usage == scan_pb2.DIRECTORY
-        self._owner_at = {scan_pb2.USER: AT.uid, scan_pb2.GROUP: AT.gid}.get(order.request.usage)
+        self._by_directory = order.request.usage == scan_pb2.GROUPING_DIRECTORY
+        self._owner_at = {scan_pb2.GROUPING_USER: AT.uid, scan_pb2.GROUPING_GROUP: AT.gid}.get(order.request.usage)
         self._ages = sorted(AGES_DAYS, reverse=True)
         self._limits_ns = [order.now_ns - days * DAY_NS for days in self._ages[:-1]]
         self._linked: defaultdict[int, int] = defaultdict(int)  # a bit for each inode with several names that was counted

@@ -70,7 +70,7 @@ def is_store(text: str) -> bool:
 
 
 @contextlib.contextmanager
-def of_cluster(settings: admin_pb2.BackupSettings) -> Iterator[OpenedArchive]:
+def of_cluster(settings: admin_pb2.BackupSettings | admin_pb2.SetBackupsReply) -> Iterator[OpenedArchive]:
     """The archive of a running cluster. Raises ClientError, also for errors of the store later."""
     if not settings.store:
         raise ClientError(f"this cluster makes no backups; set them up with: {command('backup', 'setup', '--store', 'STORE')}")

@@ -18,7 +18,7 @@ def require_replaced(client: AdminClient) -> changelog_pb2.MirrorStatusReply:
     """The status of a replaced cluster, with its successor. Raises ClientError if the cluster was not replaced."""
     standing = client.mirror_status()
     if not standing.replaced_by:
-        what = "is a mirror, and was not replaced" if standing.mirrors else "was not replaced: it still owns its data"
+        what = "is a mirror, and was not replaced" if standing.is_mirror else "was not replaced: it still owns its data"
         raise ClientError(f"this cluster {what}")
     return standing
 

@@ -60,9 +60,9 @@ def missing(found: Standings) -> Iterator[str]:
 def gaps(found: Standings) -> Iterator[str]:
     """Why a promotion would leave volumes or their data behind."""
     yield from missing(found)
-    mirrors = {group: one for group, one in found.items() if not isinstance(one, ClientError) and one.mirrors}
+    mirrors = {group: one for group, one in found.items() if not isinstance(one, ClientError) and one.is_mirror}
     for group, one in mirrors.items():
-        if FIRST in mirrors and (one.store, one.choice) != (mirrors[FIRST].store, mirrors[FIRST].choice):
+        if FIRST in mirrors and (one.store, one.only_by_inode) != (mirrors[FIRST].store, mirrors[FIRST].only_by_inode):
             yield f"Raft group {group} has another store or another --only than the first; run `keelfs mirror store` again"
 
 
@@ -70,7 +70,7 @@ def set_store(client: AdminClient, url: str, only: Iterable[str], *, adopt: bool
     """Give all groups this store; empty: none. Groups that come later take that of the first. Raises ClientError; may be
     repeated."""
     found = standings(client)
-    if not all(isinstance(one, ClientError) or one.mirrors for one in found.values()):
+    if not all(isinstance(one, ClientError) or one.is_mirror for one in found.values()):
         raise ClientError("this cluster is not a mirror", exit_code=ExitCode.USAGE)
     if gap := next(missing(found), ""):
         raise ClientError(f"the store was not changed. {gap}")
@@ -125,7 +125,7 @@ def promote(client: AdminClient, found: Standings, *, force: bool) -> changelog_
             "source's store can still be read"
         )
     clients, replies = client.each_group(), []
-    for group in [group for group, one in answers.items() if one.mirrors or one.replaced_by] or [FIRST]:
+    for group in [group for group, one in answers.items() if one.is_mirror or one.replaced_by] or [FIRST]:
         try:
             with groups.named(group, clients):
                 replies.append(clients[group].promote_mirror(force=force))
@@ -135,7 +135,7 @@ def promote(client: AdminClient, found: Standings, *, force: bool) -> changelog_
             why = f"{error}\nThe Raft groups before it are promoted already; repeat the command"
             raise ClientError(why, exit_code=ExitCode.PARTIAL) from error
     for one in client.groups(at_leader=True):
-        if one.nodes and any(answer.mirrors for answer in answers.values()):  # they are the source's
+        if one.nodes and any(answer.is_mirror for answer in answers.values()):  # they are the source's
             client.set_group(one.number, draining=one.draining)
     replies[0].complete = all(reply.complete for reply in replies) and len(answers) == len(found)
     return replies[0]

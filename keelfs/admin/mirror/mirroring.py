@@ -140,10 +140,10 @@ def add_group(here: AdminClient, data: Path, made: NodeSettings, group: int, con
     """Give a running mirror a Raft group that it lacks, with the store of its first group, `here`. Returns the index. Raises
     ClientError."""
     standing = here.mirror_status()
-    if not standing.mirrors or group == FIRST:
+    if not standing.is_mirror or group == FIRST:
         raise ClientError("--group adds a further Raft group to a running mirror", exit_code=ExitCode.USAGE)
     _require_one_group(standing.volumes)
-    plan = _Plan(standing.site, OwnStore(standing.store, tuple(standing.choice)) if standing.store else None)
+    plan = _Plan(standing.site, OwnStore(standing.store, tuple(standing.only_by_inode)) if standing.store else None)
     with connect(standing.through or standing.source) as source:
         _require_followable(client := source.of_group(group))
         return _create(
@@ -184,7 +184,7 @@ def _create(source: AdminClient, data: Path, made: NodeSettings, connect: Connec
         report = changelog_pb2.ReportRequest(
             cluster=cluster,
             source=made.told_admin,
-            index=standing.index if standing.mirrors else newest.last,
+            index=standing.index if standing.is_mirror else newest.last,
             now_ns=newest.now_ns,
             node=NODE + made.name if made.tls is not None else "",
             site=plan.site,
@@ -225,7 +225,7 @@ def _write_down(store: LayeredStore) -> None:
 def _owner(source: AdminClient, connect: Connect) -> Iterator[AdminClient]:
     """A client for the cluster that owns the data: `source` itself, or the cluster that it mirrors. Raises ClientError."""
     standing = source.mirror_status()
-    if not standing.mirrors:
+    if not standing.is_mirror:
         yield source
         return
     with connect(standing.source) as owner:

@@ -43,9 +43,9 @@ _POLL_S: Final = 0.2
 def other_site(client: AdminClient) -> str:
     """The admin addresses of the cluster that hands its data over to this one, or has done so. Raises ClientError."""
     status = client.mirror_status()
-    if status.hands_over:
+    if status.handing_over:
         raise ClientError(status.unfinished)
-    if not status.mirrors and (status.replaced_by or not status.former_store):
+    if not status.is_mirror and (status.replaced_by or not status.former_store):
         raise ClientError("this cluster is not a mirror; name the mirror that is to own the data", exit_code=ExitCode.USAGE)
     return status.source or status.replaces
 
@@ -142,9 +142,9 @@ class Switchover:
                 store.delete(map(ownership.record_key, owned))
 
     def move_backups(self) -> None:
-        if (settings := self._new.backup_settings()).belong_in:
-            backup_setup.change(self._new, settings.belong_in, settings.secret, say)
-            say(f"the backups go to {settings.belong_in} now, with the same recovery key")
+        if (settings := self._new.backup_settings()).intended_store:
+            backup_setup.change(self._new, settings.intended_store, settings.secret, say)
+            say(f"the backups go to {settings.intended_store} now, with the same recovery key")
         elif failures := store_owner.update_records(self._new):  # an earlier attempt may have ended before this
             raise ClientError(failures[0])
 
@@ -195,7 +195,7 @@ class Switchover:
 
 def _is_source(client: AdminClient) -> bool:
     status = client.mirror_status()
-    return not (status.mirrors or status.hands_over)
+    return not (status.is_mirror or status.handing_over)
 
 
 def _not_yet(why: str) -> ClientError:
@@ -203,7 +203,7 @@ def _not_yet(why: str) -> ClientError:
 
 
 def _require_swapped(old: AdminClient, new: AdminClient) -> None:
-    if (status := new.mirror_status()).mirrors or not status.former_store:
+    if (status := new.mirror_status()).is_mirror or not status.former_store:
         raise _not_yet(f"the mirror has not taken over: {status.trouble or 'it is still catching up'}")
     if (status := old.mirror_status()).source_cluster != new.members().cluster_id:
         raise _not_yet(f"the former owner does not follow the new one: {status.trouble or status.unfinished}")

@@ -104,7 +104,7 @@ def await_nodes(
     Nodes that are down are not waited for. Raises ClientError, with exit code PARTIAL after `timeout_s` without progress."""
     if not client.groups(at_leader=True):
         return
-    is_mirror = client.mirror_status().mirrors
+    is_mirror = client.mirror_status().is_mirror
     seen: set[str] = set()
     until_s = told_s = time.monotonic()
     while waits := _waits(client, group, node, is_mirror=is_mirror):
@@ -252,7 +252,7 @@ def _move_all(client: AdminClient, group: int, tell: Callable[[str], None]) -> N
             takers = [one for one in client.groups(at_leader=True) if one.answers and not one.draining]
             if not takers:
                 raise ClientError("no other Raft group answers")
-            status = client.move_volume(volume.name)
+            status = client.move_status(volume.name)
             if status.group == group:
                 target = relocation.destination(status) or min(takers, key=burden).number  # it may be leaving already
                 tell(f"moving volume {volume.name} to Raft group {target}")

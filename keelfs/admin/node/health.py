@@ -125,7 +125,9 @@ def _of_group(view: ClusterView) -> Iterator[Problem]:
     for text in leader.schedules_overdue:
         yield Problem(ProblemKind.SCHEDULE_OVERDUE, "", text, "the leader keeps trying", Level.OK)
     if view.backups is not None:
-        if not (view.backups.status.belong_in and leader.evidence.mirror.unfinished):  # the switchover's finding covers them
+        if not (
+            view.backups.status.intended_store and leader.evidence.mirror.unfinished
+        ):  # the switchover's finding covers them
             yield from protection.problems(view.backups)
         yield from mirror_health.at_source(view.mirrors)
     if leader.evidence.rival:
@@ -241,7 +243,7 @@ def _start(names: str) -> str:
 
 
 def _hangs(node: NodeView, view: ClusterView) -> bool:
-    return view.status_of(node.name).evidence.sync_waits_s > SYNC_HANGS_S
+    return view.status_of(node.name).evidence.sync_pending_s > SYNC_HANGS_S
 
 
 def _is_behind(node: NodeView, view: ClusterView) -> bool:
@@ -290,8 +292,8 @@ def _of_node(node: NodeView, view: ClusterView) -> Iterator[Problem]:
 
 def _of_disk(name: str, evidence: admin_pb2.Evidence) -> Iterator[Problem]:
     disk, advice = f"the disk of {name}", "check the disk, its load and the kernel's log there, or replace the node"
-    if evidence.sync_waits_s > SYNC_HANGS_S:
-        text = f"{disk} hangs: a write has been waiting for {age_text(round(evidence.sync_waits_s))}"
+    if evidence.sync_pending_s > SYNC_HANGS_S:
+        text = f"{disk} hangs: a write has been waiting for {age_text(round(evidence.sync_pending_s))}"
         yield Problem(ProblemKind.DISK_FAILING, name, text, advice)
     elif evidence.disk_full:
         yield Problem(ProblemKind.DISK_FULL, name, f"{disk} is full", "free space there, or enlarge it")

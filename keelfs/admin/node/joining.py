@@ -37,7 +37,7 @@ def add(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
     When the cluster refuses, the directory is as it was; when its answer is lost, it stays prepared for another attempt.
     """
     add_member(leader, directory, made)
-    if made.tls is not None and (standing := leader.mirror_status()).mirrors:
+    if made.tls is not None and (standing := leader.mirror_status()).is_mirror:
         with closing(leader.elsewhere(standing.source.split(","))) as source:
             node_grant.add(source, made.name)
 

@@ -27,8 +27,10 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     """Judge a cluster as a mirror, if it is one, or as a side of an unfinished switchover."""
     if mirror.unfinished:
         text, _, advice = mirror.unfinished.partition("; ")
-        yield Problem(ProblemKind.SWITCHOVER_UNFINISHED, "", text, advice, Level.DOWN if mirror.hands_over else Level.DEGRADED)
-    if not mirror.mirrors:
+        yield Problem(
+            ProblemKind.SWITCHOVER_UNFINISHED, "", text, advice, Level.DOWN if mirror.handing_over else Level.DEGRADED
+        )
+    if not mirror.is_mirror:
         return
     if mirror.needs_copy:
         advice = "rebuild it with `keelfs mirror create --replace`"

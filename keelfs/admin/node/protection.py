@@ -130,9 +130,9 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
 def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
     """The problems that concern all volumes of a group, the worst first. Each comes with a few words for a volume's note."""
     status, lag_s = group.status, group.status.lag_ms // 1000
-    if status.belong_in:
+    if status.intended_store:
         text = f"the promotion of this mirror is unfinished: its backups still go to its source's store, {status.store}"
-        advice = f"run `keelfs mirror promote` again, which moves them to {status.belong_in}"
+        advice = f"run `keelfs mirror promote` again, which moves them to {status.intended_store}"
         yield "the backups still go to the source's store", Problem(ProblemKind.BACKUP_MISSING, "", text, advice)
     if status.error or lag_s > LAG_MAX_S:
         why = status.error or f"{status.store} is too slow, or does not answer"

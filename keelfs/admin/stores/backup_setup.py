@@ -65,11 +65,11 @@ def save_key(key: bytes, file: Path | None) -> Path:
 
 def change(
     client: AdminClient, store: str, key: bytes, say: Callable[[str], None], *, unless_set: bool = False
-) -> admin_pb2.BackupSettings:
+) -> admin_pb2.SetBackupsReply:
     """Set the store and the key of the backups, or turn them off with empty ones. Name the archive in the volumes' ownership
     records, and say what has become of the former one. Raises ClientError."""
     before, now = client.backup_settings(), client.set_backups(store, key, unless_set=unless_set)
-    if before.archive not in ("", now.archive) and not now.has_ended_former:
+    if before.archive not in ("", now.archive) and not now.former_archive_ended:
         say(f"warning: {before.store} does not say that this cluster has left it: it is away, or another cluster writes there")
     elif before.archive not in ("", now.archive):
         delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
@@ -90,7 +90,7 @@ def change(
 
 def set_up(
     client: AdminClient, store: str, file: Path | None, say: Callable[[str], None], *, unless_set: bool = False
-) -> admin_pb2.BackupSettings:
+) -> admin_pb2.SetBackupsReply:
     """Make the cluster write its backups to `store`, and tell the user what to keep. The key is that in `file` if it exists,
     else the cluster's present one, else a new one. Raises ClientError."""
     is_given = file is not None and os.path.lexists(file)

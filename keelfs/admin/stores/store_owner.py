@@ -91,7 +91,7 @@ def take_ownership(
     if volume.group:  # the caller may have an old copy, which a restored or promoted Raft group has kept
         client = client.of_volume(volume.name)
         volume = now if (now := client.volume(volume.name)).id == volume.id else volume
-    if client.mirror_status().mirrors:
+    if client.mirror_status().is_mirror:
         raise ClientError("this cluster is a mirror, and its source owns the objects; run the command there")
     owner = _record(client, volume)
     records = {prefix: ownership.read(store, prefix) for prefix in owned_prefixes(volume)}
@@ -140,7 +140,7 @@ def update_records(client: AdminClient) -> list[str]:
     still exists, and which backups need the objects. Returns the failures. Raises ClientError."""
     failures = []
     standing = client.mirror_status()
-    for volume in () if standing.mirrors or standing.replaced_by else client.volumes():
+    for volume in () if standing.is_mirror or standing.replaced_by else client.volumes():
         try:
             if not volume.destroyed and not volume.loading:
                 take_ownership_at(client, volume, Effort.UPDATE)
@@ -296,7 +296,7 @@ def _ask_node(owner: Owner, address: str, store: ObjectStore, tls: ClientTlsFile
                 return _GONE if candidates else _SILENT
             for group, volume in candidates:
                 standing = group.mirror_status()
-                is_owned = (volume.owner or cluster) == owner.cluster and not (standing.mirrors or standing.replaced_by)
+                is_owned = (volume.owner or cluster) == owner.cluster and not (standing.is_mirror or standing.replaced_by)
                 if is_owned and not volume.destroyed and may_have_data_in(store, volume):
                     return _LIVES
             is_related = candidates or any(one.members().cluster_id == owner.cluster for one in client.each_group().values())

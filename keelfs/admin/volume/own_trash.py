@@ -111,13 +111,13 @@ class SessionTrash:
             self._paths[ino] = way = way + name + b"/"
         return ino
 
-    def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]:
-        async def one_by_one() -> list[admin_pb2.Moved]:
+    def move(self, moves: Sequence[admin_pb2.RestoreMove]) -> Sequence[admin_pb2.RestoreResult]:
+        async def one_by_one() -> list[admin_pb2.RestoreResult]:
             return [await self._move(one) for one in moves]
 
         return self._run(one_by_one())
 
-    async def _move(self, move: admin_pb2.Move) -> admin_pb2.Moved:
+    async def _move(self, move: admin_pb2.RestoreMove) -> admin_pb2.RestoreResult:
         rename = pb.Rename(
             parent=move.directory,
             name=move.entry,
@@ -129,9 +129,9 @@ class SessionTrash:
         try:
             moved = await self._client.change(pb.Request(rename=rename))
         except FsError as error:
-            return admin_pb2.Moved(errno=error.errno, detail=error.detail)
+            return admin_pb2.RestoreResult(errno=error.errno, detail=error.detail)
         if len(move.entry) == NAME_MAX:
             with contextlib.suppress(FsError):  # the name fitted exactly, or the grant cannot see the attribute
                 unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash_names.FULL_NAME)
                 await self._client.change(pb.Request(removexattr=unneeded))
-        return admin_pb2.Moved(detail=moved.detail)
+        return admin_pb2.RestoreResult(detail=moved.detail)

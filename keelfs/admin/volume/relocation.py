@@ -28,7 +28,7 @@ def move(
     """Return when the volume is in this group, and the one before has let it go. Calling it again continues. Raises
     ClientError if the move is refused or aborted. `force`: also to a group with fewer mirrors. `replace_copy`: first remove
     the outdated copy in that group."""
-    if (status := client.move_volume(name)).phase == _ARRIVED:
+    if (status := client.move_status(name)).phase == _ARRIVED:
         status = _wait(client, name, status, say)
     if not force and group not in (status.group, destination(status)):
         _require_mirrors(client, name, group)
@@ -40,13 +40,13 @@ def move(
 
 def await_arrival(client: AdminClient, name: str, group: int, say: Callable[[str], None]) -> None:
     """Wait until a volume that is on its way to this group has arrived, or the move is aborted. Raises ClientError."""
-    if destination(status := client.move_volume(name)) == group:
+    if destination(status := client.move_status(name)) == group:
         _wait(client, name, status, say)
 
 
 def rests_in(client: AdminClient, name: str, group: int) -> bool:
     """Whether the volume is in this group (0: in any), and does not move. Raises ClientError."""
-    status = client.move_volume(name)
+    status = client.move_status(name)
     return status.phase == _AT_REST and group in (0, status.group)
 
 
@@ -63,7 +63,7 @@ def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
 def abort(client: AdminClient, name: str, *, force: bool) -> int:
     """Abort a move, and return the group that has the volume. Raises ClientError if it is too late. With `force`, a move that
     cannot be aborted ends at the target, without its source."""
-    while (status := client.move_volume(name, abort=True, force=force)).phase not in (_AT_REST, _ARRIVED):
+    while (status := client.abort_move(name, force=force)).phase not in (_AT_REST, _ARRIVED):
         time.sleep(_POLL_S)  # and ask again, because a new leader does not know of the request
     if status.phase == _ARRIVED:
         raise ClientError(
@@ -81,7 +81,7 @@ def _wait(client: AdminClient, name: str, status: admin_pb2.MoveStatus, say: Cal
             report_s = time.monotonic() + _REPORT_S
         time.sleep(_POLL_S)
         try:
-            status = client.move_volume(name)
+            status = client.move_status(name)
         except ClientError as error:
             why = f"{error}. The servers go on with the move; repeat the command to follow it"
             raise ClientError(why, exit_code=error.exit_code) from error

@@ -62,7 +62,7 @@ class TrashSource(Protocol):
 
     def directory(self, path: bytes) -> int: ...
 
-    def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]: ...
+    def move(self, moves: Sequence[admin_pb2.RestoreMove]) -> Sequence[admin_pb2.RestoreResult]: ...
 
 
 class WholeTrash:
@@ -93,7 +93,7 @@ class WholeTrash:
             raise ClientError(f"{path.decode(errors='replace')} is not a directory", exit_code=ExitCode.USAGE)
         return fields.ino
 
-    def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]:
+    def move(self, moves: Sequence[admin_pb2.RestoreMove]) -> Sequence[admin_pb2.RestoreResult]:
         return self._client.restore(self._volume, moves)
 
 
@@ -154,7 +154,9 @@ class TrashView:
         moves = []
         for item in sorted(chosen.values(), key=lambda one: self._depth(one, chosen), reverse=self.source.assembles):
             parent = item.parent if item.parent in chosen or not to else to
-            moves.append((item, admin_pb2.Move(directory=item.directory, entry=item.entry, parent=parent, name=item.name)))
+            moves.append(
+                (item, admin_pb2.RestoreMove(directory=item.directory, entry=item.entry, parent=parent, name=item.name))
+            )
         outcomes = []
         for start in range(0, len(moves), MOVES):
             part = moves[start : start + MOVES]

@@ -23,7 +23,11 @@ class UsageBy(StrEnum):
     @property
     def grouping(self) -> scan_pb2.Grouping.ValueType:
         """What to ask the servers for. Every cell has an age and a class anyway."""
-        return scan_pb2.TOTAL if self in (UsageBy.AGE, UsageBy.CLASS) else scan_pb2.Grouping.Value(self.name)
+        return (
+            scan_pb2.GROUPING_TOTAL
+            if self in (UsageBy.AGE, UsageBy.CLASS)
+            else scan_pb2.Grouping.Value(f"GROUPING_{self.name}")
+        )
 
 
 @dataclass(slots=True)

@@ -113,12 +113,12 @@ def _say_renewed(data: Path, made: NodeSettings, renewed: Any) -> None:
 
 def describe(reply: changelog_pb2.MirrorStatusReply) -> dict[str, Any]:
     """A mirror as JSON (schema in docs/reference/json.md)."""
-    return fields_of(reply, "choice")
+    return fields_of(reply, "only_by_inode")
 
 
 def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, object]]:
     """The status of a cluster that is not a mirror."""
-    if reply.hands_over:
+    if reply.handing_over:
         return [("state", f"paused: {reply.trouble}")]
     if reply.replaced_by:
         return [
@@ -172,7 +172,7 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
 
 
 def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str, object]]) -> None:
-    if not reply.mirrors:
+    if not reply.is_mirror:
         emit_fields(heading + _owner_fields(reply))
     else:
         emit_fields(
@@ -279,7 +279,7 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
         found = [({"group": group} if len(clients) > 1 else {}, one) for group in clients for one in clients[group].mirrors()]
     if as_json:
         emit_json([place | fields_of(one) for place, one in found])
-    elif standing.mirrors:
+    elif standing.is_mirror:
         say(f"this cluster is a mirror; ask its source, {standing.source}, which knows all mirrors")
     elif not found:
         say("this cluster has no mirrors")
@@ -365,22 +365,22 @@ def promote(
             mirrored_groups.await_first_copy(client)
         found = mirrored_groups.standings(client)
         answers = {group: one for group, one in found.items() if not isinstance(one, ClientError)}
-        reply = max(answers.values(), key=lambda one: (one.mirrors, bool(one.trouble), one.source_index - one.index))
-        if reply.mirrors and (reply.trouble or force):
+        reply = max(answers.values(), key=lambda one: (one.is_mirror, bool(one.trouble), one.source_index - one.index))
+        if reply.is_mirror and (reply.trouble or force):
             mirrored_groups.check_moves(client, force=force)
-        if (reply.mirrors or (reply.replaced_by and force)) and not yes:
+        if (reply.is_mirror or (reply.replaced_by and force)) and not yes:
             _say_pending(answers.values())
             confirm(_question(reply, force=force))
         done = mirrored_groups.promote(client, found, force=force)
         for group in answers:
             _take_ownership(client.of_group(group), force=force)
         _back_up_here(client)
-    if not done.complete or not reply.mirrors:
+    if not done.complete or not reply.is_mirror:
         say(revoking.undone_warning("at the other cluster since their last contact"))
     if as_json:
         emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
         return
-    if reply.replaced_by and not reply.mirrors:
+    if reply.replaced_by and not reply.is_mirror:
         say(f"the cluster owns its data again (epoch {done.epoch})")
         return
     kept = (
@@ -394,9 +394,9 @@ def _back_up_here(client: AdminClient) -> None:
     from keelfs.admin.stores import backup_setup
 
     try:
-        if (settings := client.backup_settings()).belong_in:
-            backup_setup.change(client, settings.belong_in, settings.secret, say)
-            say(f"its backups go to {settings.belong_in} now, with the same recovery key")
+        if (settings := client.backup_settings()).intended_store:
+            backup_setup.change(client, settings.intended_store, settings.secret, say)
+            say(f"its backups go to {settings.intended_store} now, with the same recovery key")
     except ClientError as error:
         say(f"warning: its backups may still go to the source's store: {error}. Repeat this command")
 
@@ -423,7 +423,7 @@ def _say_pending(replies: Collection[changelog_pb2.MirrorStatusReply]) -> None:
 
 
 def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
-    if not reply.mirrors:
+    if not reply.is_mirror:
         return (
             f"The cluster at {reply.replaced_by} was to replace this one. If it did, this cluster lacks everything that "
             "was written there since. All mirrors of this cluster must be created again. Continue without the other cluster?"

@@ -201,8 +201,8 @@ def _say_totals(last: policy_pb2.PreviewPage, *, is_cut: bool) -> None:
         say(f"and {more} more; --dry-run lists all")
     for one in last.totals:
         say(f"{one.rule}: due now for {counted(one.files, 'file', 'files')} ({size_text(one.bytes)})")
-    if last.nearer:
-        say(f"this leaves out {counted(last.nearer, 'directory', 'directories')} with other policies; see `keelfs policy list`")
+    if nested := last.nested_policies:
+        say(f"this leaves out {counted(nested, 'directory', 'directories')} with other policies; see `keelfs policy list`")
 
 
 def _say_refusals(page: policy_pb2.PreviewPage) -> None:

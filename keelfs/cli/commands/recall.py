@@ -33,7 +33,7 @@ def recall(
     """
     url, path = volume_path(target)
     request = admin_pb2.RecallFilesRequest(volume=url.volume, path=path)
-    reply = _ask(target, admin_at, admin_pb2.RecallFilesRequest(volume=url.volume, path=path, checks_all=True))
+    reply = _ask(target, admin_at, admin_pb2.RecallFilesRequest(volume=url.volume, path=path, check_all=True))
     if reply.junctions:
         say(f"the recall stops at {counted(reply.junctions, 'junction', 'junctions')}; recall the attached volumes separately")
     if reply.links:

@@ -43,7 +43,7 @@ class Sites(LocalCluster):
     def await_mirror(self, server: str) -> None:
         def follows() -> bool:
             found = self.standing(server)
-            return bool(found["mirrors"] and not found["trouble"] and found["index"] == found["source_index"])
+            return bool(found["is_mirror"] and not found["trouble"] and found["index"] == found["source_index"])
 
         wait_for(follows, f"{server} to follow")
 

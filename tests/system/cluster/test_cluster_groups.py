@@ -235,7 +235,7 @@ def mirror_groups(mirror: Cluster) -> list[dict[str, Any]]:
 
 def follows(mirror: Cluster, count: int) -> bool:
     found = mirror_groups(mirror)
-    return len(found) == count and all(one["mirrors"] and 0 < one["source_index"] <= one["index"] for one in found)
+    return len(found) == count and all(one["is_mirror"] and 0 < one["source_index"] <= one["index"] for one in found)
 
 
 def test_a_mirror_has_all_groups_also_later_ones_and_is_promoted(home: Path) -> None:
@@ -406,6 +406,8 @@ def test_a_mirror_that_lacks_a_group_or_half_of_a_move_is_not_promoted(home: Pat
             until(lambda: listed(mirror.address)[1]["volumes"] == 1, "the first half of the move")
             source.stop()
             corrupt.write_bytes(identity)
-            until(lambda: [bool(one["mirrors"] and one["trouble"]) for one in mirror_groups(mirror)] == [True] * 2, "no source")
+            until(
+                lambda: [bool(one["is_mirror"] and one["trouble"]) for one in mirror_groups(mirror)] == [True] * 2, "no source"
+            )
             assert "only a part of a volume's move" in keelfs("mirror", "promote", mirror.address, "--yes", check=False).stderr
-            assert all(one["mirrors"] for one in mirror_groups(mirror))
+            assert all(one["is_mirror"] for one in mirror_groups(mirror))

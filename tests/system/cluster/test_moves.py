@@ -226,7 +226,7 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
         mirror.freeze("n1")  # only the first group
         try:
             client.move_volume(VOLUME, 2)
-            wait_for(lambda: client.move_volume(VOLUME).phase == "arrived", "the arrival")
+            wait_for(lambda: client.move_status(VOLUME).phase == "arrived", "the arrival")
             (mount / "removed").unlink()
             wait_for(lambda: client.volume(VOLUME).slices_pending_deletion, "the delete queue")
             let_pass(6, "nothing may be deleted, though mounts are told of the queue every 2 s")

@@ -203,7 +203,7 @@ def test_the_command_and_a_server_die_after_each_change(home: Path, monkeypatch:
                 victim.server.start()
                 (east.mountpoint / os.urandom(4).hex()).write_bytes(DATA)
                 with source.admin() as old:
-                    assert old.mirror_status().mirrors
+                    assert old.mirror_status().is_mirror
                 said = keelfs("mirror", "status", target.address, check=False).stderr
                 assert ("switchover is unfinished" in said) == (len(survived) < 4)
             assert len(survived) == 4

@@ -105,7 +105,7 @@ def test_health_is_one_sentence_with_a_remedy(facts, sentence, remedy):
 
 
 def test_a_mirror_that_is_behind_is_not_healthy():
-    fake = replace(FakeCluster.of("n1", "n2", "n3"), evidence={"n1": {"mirror": {"mirrors": True, "silent_ms": 300_000}}})
+    fake = replace(FakeCluster.of("n1", "n2", "n3"), evidence={"n1": {"mirror": {"is_mirror": True, "silent_ms": 300_000}}})
     health = advice.health(cluster_view.look([admin_of("n1")], fake.connect))
     sentence = "The cluster works, but this mirror is 5 minutes behind its source."
     assert health[:3] == ("degraded", sentence, "See the details with `keelfs mirror status`.")

@@ -67,7 +67,7 @@ class Site:
 
     async def transfer_leadership(self, successor: Node) -> None:
         async with self.leader.harness.admin_stub() as stub:
-            await stub.TransferLeadership(admin_pb2.MemberRequest(name=successor.name))
+            await stub.TransferLeadership(admin_pb2.TransferLeadershipRequest(name=successor.name))
 
     @property
     def unfinished(self) -> int:

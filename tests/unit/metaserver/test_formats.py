@@ -125,5 +125,5 @@ async def test_a_changelog_of_another_version_is_not_removed(tmp_path: Path, mon
         pass
     files = sorted((tmp_path / "changelog").iterdir())
     monkeypatch.setattr(block, "VERSION", 0)
-    assert "a changelog file has version 1" in await refusal(tmp_path)
+    assert "a changelog file has version 2" in await refusal(tmp_path)
     assert sorted((tmp_path / "changelog").iterdir()) == files

@@ -23,7 +23,7 @@ from keelfs.core.model import Extent, Inode
 from keelfs.metaserver.admin import dumps, scan_admin
 from keelfs.metaserver.replica import state_reader
 from keelfs.metaserver.scans import bucket, reports, tree_scan
-from keelfs.protos.scan_pb2 import DIRECTORY, TOTAL, USER, ScanOrder, ScanPiece, ScanRequest
+from keelfs.protos.scan_pb2 import GROUPING_DIRECTORY, GROUPING_TOTAL, GROUPING_USER, ScanOrder, ScanPiece, ScanRequest
 from tests.kit.core.core_world import DictTxn, World
 from tests.kit.servers.granted import secured
 from tests.kit.servers.local_volume import local_volume
@@ -97,7 +97,7 @@ def test_neither_a_running_scan_nor_a_position_leads_through_a_closed_directory(
 
 
 def test_a_scan_fails_if_its_volume_moves_away(tree):
-    next(running := tree.scan(usage=USER))
+    next(running := tree.scan(usage=GROUPING_USER))
     tree.txn.put(keys.volume(tree.volume), codec.encode_volume(reads.volume(tree.txn, tree.volume)._replace(away=True)))
     with pytest.raises(FsError):
         list(running)
@@ -106,7 +106,7 @@ def test_a_scan_fails_if_its_volume_moves_away(tree):
 def test_ages_follow_changes_and_reads(tree):
     tree.change("a", ctime_ns=99 * DAY_NS)
     use_pages.set_day(tree.txn, tree.volume, tree.resolve("i"), 80)
-    assert tree.cells("unused_days", "files", usage=TOTAL) == {(0, 1), (7, 1), (90, 5)}
+    assert tree.cells("unused_days", "files", usage=GROUPING_TOTAL) == {(0, 1), (7, 1), (90, 5)}
     assert paths(tree.scan(find={"conditions": {"unused_ns": 30 * DAY_NS}})) == FILES[1:-1]
     assert paths(tree.scan(find={"conditions": {"unmodified_ns": 30 * DAY_NS}})) == FILES[1:]
 
@@ -114,12 +114,12 @@ def test_ages_follow_changes_and_reads(tree):
 def test_each_class_has_its_price_and_its_minimum_size(tree):
     tree.fill("d/b", (0, MIB, 1, 0, MIB), (MIB, 4096, 2, 0, 4096))
     slice_classes.keep(tree.txn, tree.volume, 2, "GLACIER_IR", 1)
-    assert tree.cells("name", "storage_class", "bytes", "files", "cost", usage=DIRECTORY) == {
+    assert tree.cells("name", "storage_class", "bytes", "files", "cost", usage=GROUPING_DIRECTORY) == {
         (b".", "STANDARD", 0, 2, 0),
         (b"d", "STANDARD", MIB, 5, 0.023 / 1024),
         (b"d", "GLACIER_IR", 4096, 0, 0.004 / 2**18),
     }
-    costs = [cost for name, cost in tree.cells("storage_class", "cost", bucket=TOTAL) if name == "GLACIER_IR"]
+    costs = [cost for name, cost in tree.cells("storage_class", "cost", bucket=GROUPING_TOTAL) if name == "GLACIER_IR"]
     assert sum(costs) == pytest.approx(0.004 / 8192)
 
 
@@ -136,7 +136,7 @@ def test_each_byte_of_a_shared_slice_counts_once(tree, monkeypatch, pass_owners)
             tree.change(path, uid=uid)
             owners = dict.fromkeys(range(start, start + length), b"%d" % uid) | owners
         expected = {(name, "live", size) for name, size in Counter(owners.values()).items()}
-        found = {one for one in tree.cells("name", "part", "bytes", bucket=USER) if one[2]}
+        found = {one for one in tree.cells("name", "part", "bytes", bucket=GROUPING_USER) if one[2]}
         assert found == expected | {(b"0", "dead", 30 - len(owners)), (b"0", "trailers", 56)}
 
 

@@ -86,7 +86,7 @@ async def test_a_follower_refuses_the_leaders_calls_and_names_its_admin_address(
             stub.AddMember(learner()),
             stub.PromoteMember(admin_pb2.MemberRequest(name="n2")),
             stub.RemoveMember(admin_pb2.MemberRequest(name="n2")),
-            stub.TransferLeadership(admin_pb2.MemberRequest(name="n2")),
+            stub.TransferLeadership(admin_pb2.TransferLeadershipRequest(name="n2")),
             stub.MarkDigest(admin_pb2.MarkDigestRequest()),
             stub.ListVolumes(admin_pb2.ListVolumesRequest()),  # these three would lack the changes in the mounts' journals
             stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol")),
@@ -146,7 +146,7 @@ async def test_a_command_that_names_a_follower_sees_what_leaseholders_have_not_s
 
 async def test_leadership_is_handed_over_on_request(tmp_path):
     async with cluster(tmp_path) as nodes, nodes["n1"].admin_stub() as stub:
-        assert (await stub.TransferLeadership(admin_pb2.MemberRequest(name="n2"))).leader == "n2"
+        assert (await stub.TransferLeadership(admin_pb2.TransferLeadershipRequest(name="n2"))).leader == "n2"
         assert nodes.leader_state("n1") is None
         assert nodes.leader_state("n2") is not None
 
@@ -181,7 +181,7 @@ async def test_a_single_node_shows_itself_and_has_no_members_to_change(tmp_path)
         with pytest.raises(grpc.aio.AioRpcError, match="keelfs cluster init"):
             await stub.AddMember(learner())
         with pytest.raises(grpc.aio.AioRpcError, match="cannot take over"):
-            await stub.TransferLeadership(admin_pb2.MemberRequest())
+            await stub.TransferLeadership(admin_pb2.TransferLeadershipRequest())
         index = (await stub.MarkDigest(admin_pb2.MarkDigestRequest())).index
         digest = await stub.Digest(admin_pb2.DigestRequest(index=index, timeout_ms=5000))
         assert (digest.index, len(digest.chain)) == (index, 16)
@@ -225,8 +225,8 @@ async def test_ranges_follow_each_other_and_show_no_name(tmp_path, monkeypatch):
             await peer.create(b"secret%d" % number)
         request, replies = admin_pb2.MarkDigestRequest(), []
         while not replies or replies[-1].end:
-            request.follows = (await stub.MarkDigest(request)).index
-            replies.append(await stub.Digest(admin_pb2.DigestRequest(index=request.follows)))
+            request.previous_index = (await stub.MarkDigest(request)).index
+            replies.append(await stub.Digest(admin_pb2.DigestRequest(index=request.previous_index)))
             request.after = replies[-1].end
         assert {reply.keys for reply in replies[:-1]} == {3}
         assert sum(reply.keys for reply in replies) == len(list(harness.server.store.full_scan()))

@@ -49,7 +49,7 @@ class Source:
 
     async def abort(self) -> None:
         async with self.site.admin_stub() as stub:
-            await stub.MoveVolume(admin_pb2.MoveVolumeRequest(volume="vol", abort=True))
+            await stub.AbortMove(admin_pb2.AbortMoveRequest(volume="vol"))
         await until(lambda: moves.find(self.txn, self.volume).phase is Phase.HERE)
 
     async def resume(self, peer: Peer, *held: int) -> Peer:
@@ -64,7 +64,7 @@ async def source_in(directory: Path) -> AsyncIterator[Source]:
     async with serving(directory) as site:
         await site.make_volume("other")
         async with site.admin_stub() as stub:
-            await stub.SetGroup(admin_pb2.RaftGroup())
+            await stub.SetGroup(admin_pb2.SetGroupRequest())
         yield Source(site)
 
 

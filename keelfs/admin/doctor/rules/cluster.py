@@ -120,7 +120,7 @@ def versions(fact: facts.Versions) -> Verdicts:
 def mirror(fact: facts.HealthFacts) -> Verdicts:
     yield from (troubles := list(_findings(judge(fact.view), OF_MIRRORS)))
     slowest = max((group.status_of(group.leader).evidence.mirror for group in fact.view.groups), key=lambda own: own.lag_ms)
-    if slowest.mirrors and not troubles:
+    if slowest.is_mirror and not troubles:
         yield ok(f"{age_text(slowest.lag_ms // 1000)} behind its source {slowest.source}")
 
 

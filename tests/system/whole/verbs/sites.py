@@ -74,7 +74,7 @@ def _switch(step: Step, old: Cluster, new: Cluster) -> None:
 
     def has_begun() -> bool:
         with contextlib.suppress(ClientError), old.admin() as client:
-            return (status := client.mirror_status()).hands_over or status.mirrors
+            return (status := client.mirror_status()).handing_over or status.is_mirror
         return False
 
     step.is_disturbed = victim is not None

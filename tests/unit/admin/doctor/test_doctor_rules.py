@@ -38,7 +38,7 @@ def backed_up(interval_s: int = 3600, **status: object) -> f.HealthFacts:
 
 
 def mirror(**status: object) -> f.HealthFacts:
-    evidence = {"n1": {"mirror": {"mirrors": True, "store": "s3://own", "data_index": 1} | status}}
+    evidence = {"n1": {"mirror": {"is_mirror": True, "store": "s3://own", "data_index": 1} | status}}
     return f.HealthFacts(cluster_view.look([admin_of("n1")], replace(FakeCluster.of("n1"), evidence=evidence).connect))
 
 

@@ -181,7 +181,7 @@ def test_nobody_answers() -> None:
     assert raised.value.exit_code == ExitCode.UNAVAILABLE
 
 
-HANGS = {"sync_waits_s": 11}
+HANGS = {"sync_pending_s": 11}
 
 
 def at_leader(**evidence: Any) -> dict[str, Any]:
@@ -193,7 +193,7 @@ def store(**fields: Any) -> dict[str, Any]:
 
 
 def mirror(**fields: Any) -> dict[str, Any]:
-    return at_leader(mirror={"mirrors": True, "store": "s3://own", "data_index": 7} | fields)
+    return at_leader(mirror={"is_mirror": True, "store": "s3://own", "data_index": 7} | fields)
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def mirror(**fields: Any) -> dict[str, Any]:
         ({"evidence": {"n2": HANGS, "n3": HANGS}}, "down", 11, "no-majority, disk-failing n2, disk-failing n3"),
         ({"evidence": {"n2": {"disk_full": True}}}, "degraded", 3, "disk-full n2"),
         (at_leader(sync_s=0.4), "degraded", 3, "disk-slow n1"),
-        (at_leader(sync_s=0.02, sync_waits_s=1), "ok", 0, ""),
+        (at_leader(sync_s=0.02, sync_pending_s=1), "ok", 0, ""),
         (at_leader(disk_error="I/O error"), "degraded", 3, "disk-failing n1"),
         (at_leader(changelog_cut_at=9), "ok", 0, "changelog-cut n1"),
         (at_leader(mounts=[{"cause": "mount-blocks", "session": 4}]), "ok", 0, "mount-blocks session 4"),
@@ -225,7 +225,7 @@ def mirror(**fields: Any) -> dict[str, Any]:
         (mirror(lost_blocks=1), "degraded", 3, "mirror-lacks-data"),
         (mirror(needs_copy=True), "degraded", 3, "mirror-halted"),
         (at_leader(mirror={"unfinished": "no backups; repeat"}), "degraded", 3, "switchover-unfinished"),
-        (at_leader(mirror={"unfinished": "paused; wait", "hands_over": True}), "down", 11, "switchover-unfinished"),
+        (at_leader(mirror={"unfinished": "paused; wait", "handing_over": True}), "down", 11, "switchover-unfinished"),
         (mirror(store=""), "ok", 0, "mirror-without-copy"),
     ],
 )

@@ -89,7 +89,7 @@ def test_without_backups_only_a_mirror_keeps_anything() -> None:
         {"lag_ms": 61_000},
         {"rehearsal_error": "a gap"},
         {"since_s": 1},
-        {"belong_in": "s3://own"},
+        {"intended_store": "s3://own"},
     ],
 )
 def test_a_volume_whose_backups_have_a_problem_is_never_green(status: dict[str, Any]) -> None:

@@ -25,14 +25,14 @@ def test_a_repeated_drain_lets_a_leaving_volume_keep_its_target(
     client.groups.return_value = [RaftGroup(number=number, answers=True, volumes=number) for number in (1, 2, 3)]
     client.of_group(2).own_volumes.side_effect = [[Volume(name="v")], []]
     client.of_group(2).own_list.return_value = ListVolumesReply()
-    client.move_volume.return_value = status(phase, 2, 3)
+    client.move_status.return_value = status(phase, 2, 3)
     monkeypatch.setattr(relocation, "move", move := Mock())
     groups.drain(client, 2, print)
     move.assert_called_once_with(client, "v", target, print)
 
 
 @pytest.mark.parametrize(("was_marked", "state"), [(False, "gets new volumes again"), (True, "still gets no new volumes")])
-@pytest.mark.parametrize("failing", ["own_volumes", "move_volume"])
+@pytest.mark.parametrize("failing", ["own_volumes", "move_status"])
 def test_a_failed_drain_leaves_the_mark_as_it_was(failing: str, was_marked: bool, state: str) -> None:
     client = Mock()
     client.of_group.return_value = client
@@ -47,7 +47,7 @@ def test_a_failed_drain_leaves_the_mark_as_it_was(failing: str, was_marked: bool
 
 def test_a_move_back_to_the_group_that_a_volume_has_just_left_checks_the_mirrors() -> None:
     client = Mock()
-    client.move_volume.side_effect = [status(Phase.ARRIVED, 2, 1), status(Phase.HERE, 2), status(Phase.HERE, 1)]
+    client.move_status.side_effect = [status(Phase.ARRIVED, 2, 1), status(Phase.HERE, 2), status(Phase.HERE, 1)]
     client.of_volume("v").mirrors.return_value = [Mock(site="one")]
     client.of_group(1).mirrors.return_value = []
     with pytest.raises(ClientError, match="a mirror would lose volume v"):

@@ -189,7 +189,7 @@ def test_the_largest_legal_messages_pass() -> None:
         *requests,
         full(pb.ClientFrame, requests=[b"x"] * wire.REQUESTS_MAX, released=many, attach=full(pb.Attach, open_inodes=many)),
         full(admin_pb2.RemoveTreeRequest, groups=groups),
-        full(admin_pb2.RestoreRequest, moves=[full(admin_pb2.Move)] * trash_admin.MOVES_MAX),
+        full(admin_pb2.RestoreRequest, moves=[full(admin_pb2.RestoreMove)] * trash_admin.MOVES_MAX),
         raft_pb2.Repair(changes=[full(raft_pb2.KeyChange)] * repair.CHANGES_MAX),
     ):
         decoding.check(type(message), message.SerializeToString())

@@ -130,11 +130,11 @@ async def test_a_replaced_cluster_that_turns_its_backups_off_and_destroys_its_vo
         async with bucket.served(tmp_path / "new") as new:
             await fill(bucket, new, 2)
             before = bucket.archive.volumes(), data(bucket)
-            assert not (await ask(old, lambda client: client.set_backups("", b""))).has_ended_former
+            assert not (await ask(old, lambda client: client.set_backups("", b""))).former_archive_ended
             await asyncio.to_thread(destroy_volume, "keel://nowhere/vol", yes=True, force=True, admin_at=old.admin)
             assert not list(reads.volumes(old.server.store))
             assert (bucket.archive.ending(), bucket.archive.volumes(), data(bucket)) == ("", *before)
-            assert (await ask(new, lambda client: client.set_backups("", b""))).has_ended_former
+            assert (await ask(new, lambda client: client.set_backups("", b""))).former_archive_ended
             assert bucket.archive.ending() == "its backups were turned off"
 
 

@@ -129,7 +129,7 @@ class Job:
 
     async def usage(self) -> Counter[str]:
         """The parts that `keelfs usage --bucket` shows."""
-        request = scan_pb2.ScanRequest(volume="vol", bucket=scan_pb2.USER)
+        request = scan_pb2.ScanRequest(volume="vol", bucket=scan_pb2.GROUPING_USER)
         pieces = await ask(self.site, lambda client: list(client.scan(request)))
         return sum([Counter({cell.part: cell.bytes}) for piece in pieces for cell in piece.cells], Counter[str]())
 

@@ -92,18 +92,18 @@ def test_the_best_cover_is_the_closest_mirror_with_all_data_of_the_volume() -> N
     ("second", "why"),
     [
         ({"store": "s3://old"}, "Raft group 2 has another store"),
-        ({"choice": ["a/5"]}, "another --only"),
+        ({"only_by_inode": ["a/5"]}, "another --only"),
         ({"data_index": 0}, "lacks data of Raft group 2"),
         ({"data_index": 6, "trouble": "no server listens there"}, "lacks data of Raft group 2"),
     ],
 )
 def test_no_group_is_promoted_while_another_lacks_its_data(second: dict[str, Any], why: str) -> None:
-    first: dict[str, Any] = {"mirrors": True, "store": "s3://own", "index": 7, "data_index": 7}
+    first: dict[str, Any] = {"is_mirror": True, "store": "s3://own", "index": 7, "data_index": 7}
     found = {1: MirrorStatusReply(**first), 2: MirrorStatusReply(**first | second)}
     with pytest.raises(ClientError, match=f"nothing was promoted.*{why}"):
         mirrored_groups.promote(AdminClient("nowhere:1"), found, force=False)
 
 
 def test_a_mirror_of_some_volumes_says_why_it_lacks_a_group() -> None:
-    [gap] = mirrored_groups.gaps({1: MirrorStatusReply(mirrors=True, volumes=["a"]), 2: ClientError("no server answers")})
+    [gap] = mirrored_groups.gaps({1: MirrorStatusReply(is_mirror=True, volumes=["a"]), 2: ClientError("no server answers")})
     assert "created with --volume" in gap

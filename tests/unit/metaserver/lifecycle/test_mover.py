@@ -76,8 +76,8 @@ class Site:
         await self.stub.RunPolicies(policy_pb2.RunPoliciesRequest(volume="vol"))
         return (await self.stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies[0].last_pass
 
-    async def recall(self, path: bytes = b"d", *, checks_all: bool = True) -> Any:
-        return await self.stub.RecallFiles(admin_pb2.RecallFilesRequest(volume="vol", path=path, checks_all=checks_all))
+    async def recall(self, path: bytes = b"d", *, check_all: bool = True) -> Any:
+        return await self.stub.RecallFiles(admin_pb2.RecallFilesRequest(volume="vol", path=path, check_all=check_all))
 
     async def states(self) -> list[tuple[str, str]]:
         reply = await self.stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"d/f"))
@@ -202,7 +202,7 @@ async def test_a_lost_block_is_reported_and_the_others_come_back(tmp_path: Path,
         s3.bucket.answer("DELETE", f"/bucket/{min(s3.bucket.classes())}", {}, b"")
         await site.recall()
         await until(lambda: classes(s3) == ["STANDARD"])
-        reply = await site.recall(checks_all=False)
+        reply = await site.recall(check_all=False)
         assert reply.failed_bytes == len(DATA)
         assert "keelfs fsck" in reply.failure
 

@@ -172,13 +172,13 @@ async def test_promotion(tmp_path):
         await peer.create(b"theirs")
         await equal(source, copy)
         status = await stub.Status(changelog_pb2.MirrorStatusRequest())
-        assert (status.mirrors, status.trouble, status.halted) == (True, "", False)
+        assert (status.is_mirror, status.trouble, status.halted) == (True, "", False)
         promoted = await promote(copy)
         assert (promoted.complete, promoted.epoch) == (True, 1)
         refused = await peer.create(b"too late")
         assert refused.errno == errno.EROFS
         assert f"keel://{copy.listen}" in refused.detail
-        assert not (await stub.Status(changelog_pb2.MirrorStatusRequest())).mirrors
+        assert not (await stub.Status(changelog_pb2.MirrorStatusRequest())).is_mirror
         mine = await copy.peer()
         assert ino_of(await mine.create(b"mine")) > forks.APART
         assert not (await mine.lookup(b"theirs")).errno
@@ -480,7 +480,7 @@ async def test_a_repeated_promotion_moves_the_backups_out_of_the_sources_store(t
             assert f"`keelfs mirror promote` again, which moves them to {own}" in problem.advice
             monkeypatch.setattr(commands, "asked", lambda *_: contextlib.nullcontext(client))
             commands.promote()
-            assert (client.status().backup.store, client.status().backup.belong_in) == (own, "")
+            assert (client.status().backup.store, client.status().backup.intended_store) == (own, "")
             with pytest.raises(ClientError, match="accepts writes already"):
                 commands.promote()
 

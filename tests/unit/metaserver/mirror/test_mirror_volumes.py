@@ -87,7 +87,7 @@ async def test_no_mirror_can_follow_through_one_with_some_volumes(tmp_path):
     async with serving(tmp_path / "home") as source:
         copied(source, away, 1)
         async with serving(away, volume=False) as copy, channel(copy.admin, copy.credentials) as opened:
-            request = changelog_pb2.FollowRequest(of=mirror.find(copy.server.store).cluster, after=1)
+            request = changelog_pb2.FollowRequest(source_cluster=mirror.find(copy.server.store).cluster, after=1)
             with pytest.raises(grpc.aio.AioRpcError, match="only some of its source's volumes"):
                 await changelog_pb2_grpc.ChangelogStub(opened).Follow(request).read()
 
