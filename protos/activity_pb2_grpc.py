@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ActivityStub:
-    """Missing associated documentation comment in .proto file."""
+    """Activity reports the load and the problems of one Raft group.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -62,34 +63,40 @@ class ActivityStub:
 
 
 class ActivityServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Activity reports the load and the problems of one Raft group.
+    """
 
     def Overview(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Overview returns the total rates, the busiest directories and users, and hints.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Mounts(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Mounts returns one page of mounts.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def History(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """History returns a volume's usage over time. Every node keeps such samples in its data directory.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Timeline(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Timeline returns the last hour of all mounts together, as far as this leader has seen it.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def NearlyFull(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """NearlyFull lists the volumes and directories that use at least 90% of a hard limit, as of the leader's last survey.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -131,7 +138,8 @@ def add_ActivityServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Activity:
-    """Missing associated documentation comment in .proto file."""
+    """Activity reports the load and the problems of one Raft group.
+    """
 
     @staticmethod
     def Overview(request,

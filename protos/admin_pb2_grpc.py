@@ -29,7 +29,8 @@ if _version_not_supported:
 
 
 class AdminStub:
-    """Missing associated documentation comment in .proto file."""
+    """Admin manages a cluster and its volumes.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -37,26 +38,6 @@ class AdminStub:
         Args:
             channel: A grpc.Channel.
         """
-        self.FlushBackups = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/FlushBackups',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.FromString,
-                _registered_method=True)
-        self.KeepLeadership = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/KeepLeadership',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
-                _registered_method=True)
-        self.GetMove = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/GetMove',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
-                _registered_method=True)
-        self.AbortMove = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/AbortMove',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
-                _registered_method=True)
         self.CreateVolume = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/CreateVolume',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.CreateVolumeRequest.SerializeToString,
@@ -72,15 +53,50 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.GetVolumeRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
                 _registered_method=True)
+        self.SetVolume = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/SetVolume',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
+                _registered_method=True)
         self.DestroyVolume = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/DestroyVolume',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.DestroyVolumeRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.DestroyVolumeReply.FromString,
                 _registered_method=True)
-        self.SetVolume = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/SetVolume',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
+        self.SetQuota = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/SetQuota',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
+                _registered_method=True)
+        self.GetQuota = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/GetQuota',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaAccount.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
+                _registered_method=True)
+        self.ListQuotas = channel.unary_stream(
+                '/keelfs.admin.v1.Admin/ListQuotas',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaPage.FromString,
+                _registered_method=True)
+        self.Summary = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/Summary',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SummaryRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SummaryReply.FromString,
+                _registered_method=True)
+        self.Scan = channel.unary_stream(
+                '/keelfs.admin.v1.Admin/Scan',
+                request_serializer=keelfs_dot_protos_dot_scan__pb2.ScanRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_scan__pb2.ScanPiece.FromString,
+                _registered_method=True)
+        self.InodeInfo = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/InodeInfo',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.FromString,
+                _registered_method=True)
+        self.RecallFiles = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RecallFiles',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.FromString,
                 _registered_method=True)
         self.RemoveTree = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RemoveTree',
@@ -117,51 +133,6 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotReply.FromString,
                 _registered_method=True)
-        self.Status = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/Status',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
-                _registered_method=True)
-        self.EvictSession = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/EvictSession',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.FromString,
-                _registered_method=True)
-        self.RecallFiles = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/RecallFiles',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.FromString,
-                _registered_method=True)
-        self.InodeInfo = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/InodeInfo',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.FromString,
-                _registered_method=True)
-        self.SetQuota = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/SetQuota',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
-                _registered_method=True)
-        self.GetQuota = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/GetQuota',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaAccount.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
-                _registered_method=True)
-        self.ListQuotas = channel.unary_stream(
-                '/keelfs.admin.v1.Admin/ListQuotas',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaPage.FromString,
-                _registered_method=True)
-        self.Scan = channel.unary_stream(
-                '/keelfs.admin.v1.Admin/Scan',
-                request_serializer=keelfs_dot_protos_dot_scan__pb2.ScanRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_scan__pb2.ScanPiece.FromString,
-                _registered_method=True)
-        self.Summary = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/Summary',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.SummaryRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SummaryReply.FromString,
-                _registered_method=True)
         self.SetJunction = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/SetJunction',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.SetJunctionRequest.SerializeToString,
@@ -171,21 +142,6 @@ class AdminStub:
                 '/keelfs.admin.v1.Admin/ListJunctions',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.ListJunctionsRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.JunctionPage.FromString,
-                _registered_method=True)
-        self.Checkpoint = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/Checkpoint',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.CheckpointReply.FromString,
-                _registered_method=True)
-        self.NoteStall = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/NoteStall',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.Stall.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.NoteStallReply.FromString,
-                _registered_method=True)
-        self.SlicesInUse = channel.unary_stream(
-                '/keelfs.admin.v1.Admin/SlicesInUse',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.FromString,
                 _registered_method=True)
         self.SetPolicy = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/SetPolicy',
@@ -207,6 +163,31 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_policy__pb2.PreviewRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_policy__pb2.PreviewPage.FromString,
                 _registered_method=True)
+        self.Status = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/Status',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
+                _registered_method=True)
+        self.EvictSession = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/EvictSession',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.FromString,
+                _registered_method=True)
+        self.Checkpoint = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/Checkpoint',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.CheckpointReply.FromString,
+                _registered_method=True)
+        self.NoteStall = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/NoteStall',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.Stall.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.NoteStallReply.FromString,
+                _registered_method=True)
+        self.SlicesInUse = channel.unary_stream(
+                '/keelfs.admin.v1.Admin/SlicesInUse',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.FromString,
+                _registered_method=True)
         self.AddGrant = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/AddGrant',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.AddGrantRequest.SerializeToString,
@@ -216,6 +197,11 @@ class AdminStub:
                 '/keelfs.admin.v1.Admin/ListGrants',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
+                _registered_method=True)
+        self.OwnGrants = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/OwnGrants',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.FromString,
                 _registered_method=True)
         self.RevokeGrant = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RevokeGrant',
@@ -236,11 +222,6 @@ class AdminStub:
                 '/keelfs.admin.v1.Admin/ReleaseBallast',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.ReleaseBallastRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.ReleaseBallastReply.FromString,
-                _registered_method=True)
-        self.OwnGrants = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/OwnGrants',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.FromString,
                 _registered_method=True)
         self.ListGroups = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/ListGroups',
@@ -267,6 +248,16 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.MoveVolumeRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
                 _registered_method=True)
+        self.AbortMove = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/AbortMove',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+                _registered_method=True)
+        self.GetMove = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/GetMove',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+                _registered_method=True)
         self.MoveStep = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/MoveStep',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStepRequest.SerializeToString,
@@ -281,6 +272,11 @@ class AdminStub:
                 '/keelfs.admin.v1.Admin/GetBackups',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.GetBackupsRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.BackupSettings.FromString,
+                _registered_method=True)
+        self.FlushBackups = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/FlushBackups',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.FromString,
                 _registered_method=True)
         self.RunBackup = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RunBackup',
@@ -347,11 +343,6 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
                 _registered_method=True)
-        self.Finalize = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/Finalize',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.FinalizeReply.FromString,
-                _registered_method=True)
         self.Introduce = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Introduce',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.IntroduceRequest.SerializeToString,
@@ -361,6 +352,16 @@ class AdminStub:
                 '/keelfs.admin.v1.Admin/TransferLeadership',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.TransferLeadershipRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
+                _registered_method=True)
+        self.KeepLeadership = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/KeepLeadership',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
+                _registered_method=True)
+        self.Finalize = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/Finalize',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.FinalizeReply.FromString,
                 _registered_method=True)
         self.MarkDigest = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/MarkDigest',
@@ -385,449 +386,488 @@ class AdminStub:
 
 
 class AdminServicer:
-    """Missing associated documentation comment in .proto file."""
-
-    def FlushBackups(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def KeepLeadership(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def GetMove(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def AbortMove(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
+    """Admin manages a cluster and its volumes.
+    """
 
     def CreateVolume(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """CreateVolume creates an empty volume.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListVolumes(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """ListVolumes lists the volumes of one Raft group.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetVolume(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def DestroyVolume(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """GetVolume returns a volume's settings and usage.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetVolume(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """SetVolume changes some of a volume's settings.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DestroyVolume(self, request, context):
+        """DestroyVolume removes a volume's metadata, sessions and earlier backups. The caller removes its objects.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetQuota(self, request, context):
+        """SetQuota changes the limits of a directory, user or group. It sets absolute values, and so needs no request ID. Tokens
+        cannot call it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetQuota(self, request, context):
+        """GetQuota returns the usage and limits of a directory, user or group.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListQuotas(self, request, context):
+        """ListQuotas lists a volume's accounts that have limits, as far as the caller may see them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Summary(self, request, context):
+        """Summary returns the usage below a directory, with its largest children.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Scan(self, request, context):
+        """Scan finds files, or adds up their sizes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def InodeInfo(self, request, context):
+        """InodeInfo returns a file's paths, objects and leases.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecallFiles(self, request, context):
+        """RecallFiles begins to bring files back to the default storage class, and reports the progress.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveTree(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """RemoveTree removes a file, or a directory with all its contents.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTrash(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """ListTrash lists a volume's whole trash, oldest hour first.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecentTrash(self, request, context):
-        """one page, at a bounded cost
+        """RecentTrash returns one page of the trash, at a bounded cost.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Restore moves entries out of the trash, without replacing anything.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadSnapshots(self, request, context):
-        """these three are for the dashboard, which has no session
+        """ReadSnapshots lists or compares a directory's snapshots for the dashboard, which has no session.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeSnapshots(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RestoreSnapshot(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Status(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def EvictSession(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RecallFiles(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def InodeInfo(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def SetQuota(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def GetQuota(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ListQuotas(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Scan(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Summary(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def SetJunction(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ListJunctions(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Checkpoint(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def NoteStall(self, request, context):
-        """from a node to the others
+        """ChangeSnapshots creates or deletes a snapshot for the dashboard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def SlicesInUse(self, request, context):
-        """of all volumes, as of one moment after the call
+    def RestoreSnapshot(self, request, context):
+        """RestoreSnapshot restores a directory from a snapshot for the dashboard.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetJunction(self, request, context):
+        """SetJunction attaches a volume at a directory, or detaches it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListJunctions(self, request, context):
+        """ListJunctions lists the junctions at or below a directory.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetPolicy(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """SetPolicy sets or removes a directory's policy.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RunPolicies(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """RunPolicies applies policies now.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPolicies(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """ListPolicies returns one page of policies, with the results of their last passes.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PreviewPolicy(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """PreviewPolicy lists the files that policies would affect, and changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Status(self, request, context):
+        """Status describes the node that answers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EvictSession(self, request, context):
+        """EvictSession ends a session as if it had expired.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Checkpoint(self, request, context):
+        """Checkpoint writes the answering node's state to disk.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def NoteStall(self, request, context):
+        """NoteStall tells another node about a request that has stalled the leader.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SlicesInUse(self, request, context):
+        """SlicesInUse lists the slices of all volumes of a Raft group, as of a moment after the call began.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddGrant(self, request, context):
-        """Grants (docs/concepts/grants.md). `grant_json` is as in keelfs/core/access/grant.py.
-        replaces a grant with the same name, role, volume and path
+        """AddGrant adds a grant, or replaces the one with the same name, role, volume and path.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListGrants(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RevokeGrant(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RevokeToken(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def MissingCopies(self, request, context):
-        """whether the backups and the mirrors have a change
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ReleaseBallast(self, request, context):
-        """at any node: make room for a revocation
+        """ListGrants lists all grants, or the grants and sessions of one name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def OwnGrants(self, request, context):
-        """those that the caller can use now; from any node, without a majority
+        """OwnGrants lists the grants that the caller can use now. Any node answers, even without a majority.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeGrant(self, request, context):
+        """RevokeGrant removes one or all of a name's grants.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeToken(self, request, context):
+        """RevokeToken makes a token invalid.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MissingCopies(self, request, context):
+        """MissingCopies says whether the backups or any mirrors still lack a change.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseBallast(self, request, context):
+        """ReleaseBallast frees reserved disk space on the answering node, to make room for a revocation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListGroups(self, request, context):
-        """Raft groups (docs/internals/groups.md). Another group refuses these, and any call about a volume that it lacks, with
-        UNAVAILABLE, the reason "elsewhere", and the trailers of protos/referral.py.
-        from any node, without a majority
+        """ListGroups lists the Raft groups (docs/internals/groups.md). By default, it needs no majority.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetGroup(self, request, context):
-        """sets `nodes` and `draining`; number 0 adds a group
+        """SetGroup adds or changes a Raft group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadCatalog(self, request, context):
-        """these two are for the leaders of the other groups
+        """ReadCatalog gives the catalog's changes to the leader of another Raft group.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetPlace(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """SetPlace records in the catalog which Raft group has a volume. That group's leader calls it.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MoveVolume(self, request, context):
-        """Moves of volumes between Raft groups (docs/internals/moves.md).
-        does not wait: the leader goes on by itself
+        """MoveVolume begins to move a volume to another Raft group (docs/internals/moves.md), and does not wait for the end.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AbortMove(self, request, context):
+        """AbortMove begins to abort a volume's move.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetMove(self, request, context):
+        """GetMove returns the progress of a volume's move.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MoveStep(self, request, context):
-        """for the source's leader
+        """MoveStep applies one step of a move at its target. The source's leader calls it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetBackups(self, request, context):
-        """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
-        Backups: docs/internals/backups.md
+        """SetBackups sets up the cluster's backups (docs/internals/backups.md), or turns them off.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetBackups(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """GetBackups returns the backup settings, including the recovery key.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FlushBackups(self, request, context):
+        """FlushBackups waits until the backups have all changes of this Raft group.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RunBackup(self, request, context):
-        """without a volume: only wait until the store has all changes
+        """RunBackup keeps a volume's current state as an earlier backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteBackup(self, request, context):
-        """by `uuid` and `name`; with `volume` if the cluster has it
+        """DeleteBackup deletes an earlier backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeptForBackups(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """KeptForBackups says which of a volume's slices its backups may need.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeptData(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """KeptData says what keeps a volume's deleted data in its store.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def NoteRehearsal(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """NoteRehearsal records the result of a rehearsal.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Dump(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Dump exports the metadata of a volume or directory (dump.proto).
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BeginLoad(self, request, context):
-        """the same dump again: where it is to go on
+        """BeginLoad creates a volume for a dump. If it is repeated for the same dump, it returns where to resume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LoadNodes(self, request, context):
-        """in order; one that is there already changes nothing
+        """LoadNodes loads the dump's next batch. Repeating a batch changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinishLoad(self, request, context):
-        """the volume can be mounted
+        """FinishLoad completes a load, so that the volume can be mounted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Members(self, request, context):
-        """The cluster. Members and Digest are answered by every node, the rest by the leader; another node refuses with
-        UNAVAILABLE and the trailer `keelfs-leader`, the leader's admin address ("" when it knows none).
+        """Members lists the nodes of a Raft group. Any node answers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddMember(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """AddMember adds a node as a learner.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PromoteMember(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """PromoteMember makes a learner a voter.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveMember(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Finalize(self, request, context):
-        """raise the format of the state to the newest of the leader
+        """RemoveMember removes a node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Introduce(self, request, context):
-        """any node, also without a leader
+        """Introduce tells a node where to look for other members. Any node answers, even without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """name "" = the best follower
+        """TransferLeadership makes another node the leader.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def KeepLeadership(self, request, context):
+        """KeepLeadership marks the current leader as an operator's choice, so that it is not rebalanced at once.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Finalize(self, request, context):
+        """Finalize raises the state's format to the newest one, if all nodes support it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MarkDigest(self, request, context):
-        """logs a marker: every node digests a range of keys at that index
+        """MarkDigest logs a marker, at which every node computes the digest of a range of keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Digest(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Digest returns the answering node's digest at a marker.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SaveImage(self, request, context):
-        """for a mirror or fsck, from any node
+        """SaveImage returns a state image, for a mirror or for fsck. Any node answers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """what `keelfs fsck --repair` found; ESTALE: the state has moved on
+        """Repair applies the corrections of `keelfs fsck --repair`. It fails with ESTALE if the state has changed meanwhile.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -836,26 +876,6 @@ class AdminServicer:
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'FlushBackups': grpc.unary_unary_rpc_method_handler(
-                    servicer.FlushBackups,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.SerializeToString,
-            ),
-            'KeepLeadership': grpc.unary_unary_rpc_method_handler(
-                    servicer.KeepLeadership,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
-            ),
-            'GetMove': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetMove,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.SerializeToString,
-            ),
-            'AbortMove': grpc.unary_unary_rpc_method_handler(
-                    servicer.AbortMove,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.SerializeToString,
-            ),
             'CreateVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateVolume,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.CreateVolumeRequest.FromString,
@@ -871,15 +891,50 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.GetVolumeRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.Volume.SerializeToString,
             ),
+            'SetVolume': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetVolume,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Volume.SerializeToString,
+            ),
             'DestroyVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.DestroyVolume,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.DestroyVolumeRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.DestroyVolumeReply.SerializeToString,
             ),
-            'SetVolume': grpc.unary_unary_rpc_method_handler(
-                    servicer.SetVolume,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Volume.SerializeToString,
+            'SetQuota': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetQuota,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Quota.SerializeToString,
+            ),
+            'GetQuota': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetQuota,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaAccount.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Quota.SerializeToString,
+            ),
+            'ListQuotas': grpc.unary_stream_rpc_method_handler(
+                    servicer.ListQuotas,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaPage.SerializeToString,
+            ),
+            'Summary': grpc.unary_unary_rpc_method_handler(
+                    servicer.Summary,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SummaryRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SummaryReply.SerializeToString,
+            ),
+            'Scan': grpc.unary_stream_rpc_method_handler(
+                    servicer.Scan,
+                    request_deserializer=keelfs_dot_protos_dot_scan__pb2.ScanRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_scan__pb2.ScanPiece.SerializeToString,
+            ),
+            'InodeInfo': grpc.unary_unary_rpc_method_handler(
+                    servicer.InodeInfo,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.SerializeToString,
+            ),
+            'RecallFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecallFiles,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.SerializeToString,
             ),
             'RemoveTree': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveTree,
@@ -916,51 +971,6 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.RestoreSnapshotReply.SerializeToString,
             ),
-            'Status': grpc.unary_unary_rpc_method_handler(
-                    servicer.Status,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.SerializeToString,
-            ),
-            'EvictSession': grpc.unary_unary_rpc_method_handler(
-                    servicer.EvictSession,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.SerializeToString,
-            ),
-            'RecallFiles': grpc.unary_unary_rpc_method_handler(
-                    servicer.RecallFiles,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.SerializeToString,
-            ),
-            'InodeInfo': grpc.unary_unary_rpc_method_handler(
-                    servicer.InodeInfo,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.SerializeToString,
-            ),
-            'SetQuota': grpc.unary_unary_rpc_method_handler(
-                    servicer.SetQuota,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Quota.SerializeToString,
-            ),
-            'GetQuota': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetQuota,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaAccount.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Quota.SerializeToString,
-            ),
-            'ListQuotas': grpc.unary_stream_rpc_method_handler(
-                    servicer.ListQuotas,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaPage.SerializeToString,
-            ),
-            'Scan': grpc.unary_stream_rpc_method_handler(
-                    servicer.Scan,
-                    request_deserializer=keelfs_dot_protos_dot_scan__pb2.ScanRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_scan__pb2.ScanPiece.SerializeToString,
-            ),
-            'Summary': grpc.unary_unary_rpc_method_handler(
-                    servicer.Summary,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SummaryRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SummaryReply.SerializeToString,
-            ),
             'SetJunction': grpc.unary_unary_rpc_method_handler(
                     servicer.SetJunction,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetJunctionRequest.FromString,
@@ -970,21 +980,6 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListJunctions,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListJunctionsRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.JunctionPage.SerializeToString,
-            ),
-            'Checkpoint': grpc.unary_unary_rpc_method_handler(
-                    servicer.Checkpoint,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.CheckpointReply.SerializeToString,
-            ),
-            'NoteStall': grpc.unary_unary_rpc_method_handler(
-                    servicer.NoteStall,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.Stall.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.NoteStallReply.SerializeToString,
-            ),
-            'SlicesInUse': grpc.unary_stream_rpc_method_handler(
-                    servicer.SlicesInUse,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.SerializeToString,
             ),
             'SetPolicy': grpc.unary_unary_rpc_method_handler(
                     servicer.SetPolicy,
@@ -1006,6 +1001,31 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_policy__pb2.PreviewRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_policy__pb2.PreviewPage.SerializeToString,
             ),
+            'Status': grpc.unary_unary_rpc_method_handler(
+                    servicer.Status,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.SerializeToString,
+            ),
+            'EvictSession': grpc.unary_unary_rpc_method_handler(
+                    servicer.EvictSession,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.SerializeToString,
+            ),
+            'Checkpoint': grpc.unary_unary_rpc_method_handler(
+                    servicer.Checkpoint,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.CheckpointReply.SerializeToString,
+            ),
+            'NoteStall': grpc.unary_unary_rpc_method_handler(
+                    servicer.NoteStall,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.Stall.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.NoteStallReply.SerializeToString,
+            ),
+            'SlicesInUse': grpc.unary_stream_rpc_method_handler(
+                    servicer.SlicesInUse,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.SerializeToString,
+            ),
             'AddGrant': grpc.unary_unary_rpc_method_handler(
                     servicer.AddGrant,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.AddGrantRequest.FromString,
@@ -1015,6 +1035,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListGrants,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.SerializeToString,
+            ),
+            'OwnGrants': grpc.unary_unary_rpc_method_handler(
+                    servicer.OwnGrants,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.SerializeToString,
             ),
             'RevokeGrant': grpc.unary_unary_rpc_method_handler(
                     servicer.RevokeGrant,
@@ -1035,11 +1060,6 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ReleaseBallast,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.ReleaseBallastRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.ReleaseBallastReply.SerializeToString,
-            ),
-            'OwnGrants': grpc.unary_unary_rpc_method_handler(
-                    servicer.OwnGrants,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.SerializeToString,
             ),
             'ListGroups': grpc.unary_unary_rpc_method_handler(
                     servicer.ListGroups,
@@ -1066,6 +1086,16 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveVolumeRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.SerializeToString,
             ),
+            'AbortMove': grpc.unary_unary_rpc_method_handler(
+                    servicer.AbortMove,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.SerializeToString,
+            ),
+            'GetMove': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetMove,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStatus.SerializeToString,
+            ),
             'MoveStep': grpc.unary_unary_rpc_method_handler(
                     servicer.MoveStep,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStepRequest.FromString,
@@ -1080,6 +1110,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.GetBackups,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.GetBackupsRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.BackupSettings.SerializeToString,
+            ),
+            'FlushBackups': grpc.unary_unary_rpc_method_handler(
+                    servicer.FlushBackups,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.SerializeToString,
             ),
             'RunBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RunBackup,
@@ -1146,11 +1181,6 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
             ),
-            'Finalize': grpc.unary_unary_rpc_method_handler(
-                    servicer.Finalize,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.FinalizeReply.SerializeToString,
-            ),
             'Introduce': grpc.unary_unary_rpc_method_handler(
                     servicer.Introduce,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.IntroduceRequest.FromString,
@@ -1160,6 +1190,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.TransferLeadership,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.TransferLeadershipRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
+            ),
+            'KeepLeadership': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepLeadership,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
+            ),
+            'Finalize': grpc.unary_unary_rpc_method_handler(
+                    servicer.Finalize,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.FinalizeReply.SerializeToString,
             ),
             'MarkDigest': grpc.unary_unary_rpc_method_handler(
                     servicer.MarkDigest,
@@ -1190,115 +1230,8 @@ def add_AdminServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Admin:
-    """Missing associated documentation comment in .proto file."""
-
-    @staticmethod
-    def FlushBackups(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/FlushBackups',
-            keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def KeepLeadership(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/KeepLeadership',
-            keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetMove(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/GetMove',
-            keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def AbortMove(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/AbortMove',
-            keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
+    """Admin manages a cluster and its volumes.
+    """
 
     @staticmethod
     def CreateVolume(request,
@@ -1382,6 +1315,33 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
+    def SetVolume(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/SetVolume',
+            keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def DestroyVolume(request,
             target,
             options=(),
@@ -1409,7 +1369,7 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
-    def SetVolume(request,
+    def SetQuota(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1422,9 +1382,171 @@ class Admin:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/keelfs.admin.v1.Admin/SetVolume',
-            keelfs_dot_protos_dot_admin__pb2.SetVolumeRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.Volume.FromString,
+            '/keelfs.admin.v1.Admin/SetQuota',
+            keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetQuota(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/GetQuota',
+            keelfs_dot_protos_dot_admin__pb2.QuotaAccount.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListQuotas(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ListQuotas',
+            keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.QuotaPage.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Summary(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Summary',
+            keelfs_dot_protos_dot_admin__pb2.SummaryRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SummaryReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Scan(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Scan',
+            keelfs_dot_protos_dot_scan__pb2.ScanRequest.SerializeToString,
+            keelfs_dot_protos_dot_scan__pb2.ScanPiece.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def InodeInfo(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/InodeInfo',
+            keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecallFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RecallFiles',
+            keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1625,249 +1747,6 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
-    def Status(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/Status',
-            keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def EvictSession(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/EvictSession',
-            keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RecallFiles(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/RecallFiles',
-            keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def InodeInfo(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/InodeInfo',
-            keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.InodeInfoReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def SetQuota(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/SetQuota',
-            keelfs_dot_protos_dot_admin__pb2.SetQuotaRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetQuota(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/GetQuota',
-            keelfs_dot_protos_dot_admin__pb2.QuotaAccount.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListQuotas(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/ListQuotas',
-            keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.QuotaPage.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Scan(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/Scan',
-            keelfs_dot_protos_dot_scan__pb2.ScanRequest.SerializeToString,
-            keelfs_dot_protos_dot_scan__pb2.ScanPiece.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Summary(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/Summary',
-            keelfs_dot_protos_dot_admin__pb2.SummaryRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.SummaryReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def SetJunction(request,
             target,
             options=(),
@@ -1911,87 +1790,6 @@ class Admin:
             '/keelfs.admin.v1.Admin/ListJunctions',
             keelfs_dot_protos_dot_admin__pb2.ListJunctionsRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.JunctionPage.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Checkpoint(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/Checkpoint',
-            keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.CheckpointReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def NoteStall(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/NoteStall',
-            keelfs_dot_protos_dot_admin__pb2.Stall.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.NoteStallReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def SlicesInUse(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/SlicesInUse',
-            keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2111,6 +1909,141 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
+    def Status(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Status',
+            keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EvictSession(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/EvictSession',
+            keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Checkpoint(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Checkpoint',
+            keelfs_dot_protos_dot_admin__pb2.CheckpointRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.CheckpointReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def NoteStall(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/NoteStall',
+            keelfs_dot_protos_dot_admin__pb2.Stall.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.NoteStallReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SlicesInUse(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/SlicesInUse',
+            keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def AddGrant(request,
             target,
             options=(),
@@ -2154,6 +2087,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/ListGrants',
             keelfs_dot_protos_dot_admin__pb2.ListGrantsRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.ListGrantsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def OwnGrants(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/OwnGrants',
+            keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2262,33 +2222,6 @@ class Admin:
             '/keelfs.admin.v1.Admin/ReleaseBallast',
             keelfs_dot_protos_dot_admin__pb2.ReleaseBallastRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.ReleaseBallastReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def OwnGrants(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/OwnGrants',
-            keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.OwnGrantsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2435,6 +2368,60 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
+    def AbortMove(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/AbortMove',
+            keelfs_dot_protos_dot_admin__pb2.AbortMoveRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetMove(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/GetMove',
+            keelfs_dot_protos_dot_admin__pb2.GetMoveRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MoveStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def MoveStep(request,
             target,
             options=(),
@@ -2505,6 +2492,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/GetBackups',
             keelfs_dot_protos_dot_admin__pb2.GetBackupsRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.BackupSettings.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FlushBackups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/FlushBackups',
+            keelfs_dot_protos_dot_admin__pb2.FlushBackupsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.FlushBackupsReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -2867,33 +2881,6 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
-    def Finalize(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.admin.v1.Admin/Finalize',
-            keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.FinalizeReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Introduce(request,
             target,
             options=(),
@@ -2937,6 +2924,60 @@ class Admin:
             '/keelfs.admin.v1.Admin/TransferLeadership',
             keelfs_dot_protos_dot_admin__pb2.TransferLeadershipRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeepLeadership(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/KeepLeadership',
+            keelfs_dot_protos_dot_admin__pb2.KeepLeadershipRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Finalize(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Finalize',
+            keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.FinalizeReply.FromString,
             options,
             channel_credentials,
             insecure,

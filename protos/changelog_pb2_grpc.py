@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ChangelogStub:
-    """Missing associated documentation comment in .proto file."""
+    """Changelog streams a cluster's changes, for audits, search indexes, caches and mirrors.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -34,11 +35,6 @@ class ChangelogStub:
         Args:
             channel: A grpc.Channel.
         """
-        self.Follow = channel.unary_stream(
-                '/keelfs.changelog.v1.Changelog/Follow',
-                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
-                _registered_method=True)
         self.Watch = channel.unary_stream(
                 '/keelfs.changelog.v1.Changelog/Watch',
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.WatchRequest.SerializeToString,
@@ -54,31 +50,41 @@ class ChangelogStub:
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.SyncRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_changelog__pb2.SyncReply.FromString,
                 _registered_method=True)
+        self.Follow = channel.unary_stream(
+                '/keelfs.changelog.v1.Changelog/Follow',
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
+                _registered_method=True)
 
 
 class ChangelogServicer:
-    """Missing associated documentation comment in .proto file."""
-
-    def Follow(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
+    """Changelog streams a cluster's changes, for audits, search indexes, caches and mirrors.
+    """
 
     def Watch(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Watch streams one Change for each operation, with its paths. The first message has no changes, and gives the starting
+        position.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Stat(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Stat returns the range of records that the answering node keeps.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Sync(self, request, context):
-        """Returns when the log has the changes that the mounts had made under their leases. Only the leader answers it.
+        """Sync waits until the log has the changes that mounts have made under their leases.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Follow(self, request, context):
+        """Follow streams the complete records, for mirrors.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -87,11 +93,6 @@ class ChangelogServicer:
 
 def add_ChangelogServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Follow': grpc.unary_stream_rpc_method_handler(
-                    servicer.Follow,
-                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.Batch.SerializeToString,
-            ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.WatchRequest.FromString,
@@ -107,6 +108,11 @@ def add_ChangelogServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.SyncRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_changelog__pb2.SyncReply.SerializeToString,
             ),
+            'Follow': grpc.unary_stream_rpc_method_handler(
+                    servicer.Follow,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.Batch.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'keelfs.changelog.v1.Changelog', rpc_method_handlers)
@@ -116,34 +122,8 @@ def add_ChangelogServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Changelog:
-    """Missing associated documentation comment in .proto file."""
-
-    @staticmethod
-    def Follow(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/keelfs.changelog.v1.Changelog/Follow',
-            keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
-            keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
+    """Changelog streams a cluster's changes, for audits, search indexes, caches and mirrors.
+    """
 
     @staticmethod
     def Watch(request,
@@ -226,10 +206,37 @@ class Changelog:
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def Follow(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/keelfs.changelog.v1.Changelog/Follow',
+            keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
 
 class MirrorStub:
-    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
-    The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
+    """Mirror manages mirrors and their sources (docs/concepts/mirrors.md). All calls but Standing need the leader. Where a string
+    has several addresses, commas separate them.
     """
 
     def __init__(self, channel):
@@ -248,6 +255,11 @@ class MirrorStub:
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_changelog__pb2.PromoteReply.FromString,
                 _registered_method=True)
+        self.Follow = channel.unary_unary(
+                '/keelfs.changelog.v1.Mirror/Follow',
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
+                _registered_method=True)
         self.SetStore = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/SetStore',
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.SetStoreRequest.SerializeToString,
@@ -262,11 +274,6 @@ class MirrorStub:
                 '/keelfs.changelog.v1.Mirror/Copied',
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.CopyReport.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.FromString,
-                _registered_method=True)
-        self.Follow = channel.unary_unary(
-                '/keelfs.changelog.v1.Mirror/Follow',
-                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
                 _registered_method=True)
         self.List = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/List',
@@ -301,80 +308,90 @@ class MirrorStub:
 
 
 class MirrorServicer:
-    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
-    The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
+    """Mirror manages mirrors and their sources (docs/concepts/mirrors.md). All calls but Standing need the leader. Where a string
+    has several addresses, commas separate them.
     """
 
     def Status(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Status says whether this cluster is a mirror, how far behind it is, and which cluster it has replaced or was replaced by.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Promote(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Promote makes this cluster the owner of the data.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Follow(self, request, context):
+        """Follow makes this mirror follow its source at new addresses, or the source's successor.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetStore(self, request, context):
-        """The mirror's own store, and whoever fills it.
+        """SetStore sets or removes this mirror's own store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Arrived(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Arrived gives the copying process the slices that this mirror has learned of.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Copied(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Follow(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Copied records the progress of the copying process.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """List lists this cluster's mirrors.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Forget(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Forget stops keeping data for a mirror.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Begins a switchover. The two leaders then swap their roles by themselves.
+        """HandOver begins a switchover at the source. The two leaders then swap their roles by themselves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Report(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Report tells a source about the progress of a mirror.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Standing(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Standing says whether another cluster has been replaced. Any node answers.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Replace(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Replace fences this cluster, because a mirror takes over.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -392,6 +409,11 @@ def add_MirrorServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_changelog__pb2.PromoteReply.SerializeToString,
             ),
+            'Follow': grpc.unary_unary_rpc_method_handler(
+                    servicer.Follow,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.SerializeToString,
+            ),
             'SetStore': grpc.unary_unary_rpc_method_handler(
                     servicer.SetStore,
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.SetStoreRequest.FromString,
@@ -406,11 +428,6 @@ def add_MirrorServicer_to_server(servicer, server):
                     servicer.Copied,
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.CopyReport.FromString,
                     response_serializer=keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.SerializeToString,
-            ),
-            'Follow': grpc.unary_unary_rpc_method_handler(
-                    servicer.Follow,
-                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.SerializeToString,
             ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
@@ -451,8 +468,8 @@ def add_MirrorServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Mirror:
-    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
-    The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
+    """Mirror manages mirrors and their sources (docs/concepts/mirrors.md). All calls but Standing need the leader. Where a string
+    has several addresses, commas separate them.
     """
 
     @staticmethod
@@ -499,6 +516,33 @@ class Mirror:
             '/keelfs.changelog.v1.Mirror/Promote',
             keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.SerializeToString,
             keelfs_dot_protos_dot_changelog__pb2.PromoteReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Follow(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.changelog.v1.Mirror/Follow',
+            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -580,33 +624,6 @@ class Mirror:
             '/keelfs.changelog.v1.Mirror/Copied',
             keelfs_dot_protos_dot_changelog__pb2.CopyReport.SerializeToString,
             keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Follow(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/keelfs.changelog.v1.Mirror/Follow',
-            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
-            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
             options,
             channel_credentials,
             insecure,

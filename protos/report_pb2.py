@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akeelfs/protos/report.proto\x12\x10keelfs.report.v1\"(\n\x07Latency\x12\x0e\n\x06\x63ounts\x18\x01 \x03(\x04\x12\r\n\x05sum_s\x18\x02 \x01(\x01\"\'\n\x08SetAside\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\"u\n\x08UserLoad\x12\x0b\n\x03uid\x18\x01 \x01(\r\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x18\n\x10operations_per_s\x18\x03 \x01(\x01\x12\x18\n\x10read_bytes_per_s\x18\x04 \x01(\x01\x12\x1b\n\x13written_bytes_per_s\x18\x05 \x01(\x01\"\x9b\n\n\x0bMountReport\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x12\n\nmountpoint\x18\x03 \x01(\t\x12\x11\n\tuptime_ms\x18\x04 \x01(\x04\x12\x41\n\noperations\x18\x05 \x03(\x0b\x32-.keelfs.report.v1.MountReport.OperationsEntry\x12\'\n\x04meta\x18\x06 \x01(\x0b\x32\x19.keelfs.report.v1.Latency\x12\x37\n\x05store\x18\x07 \x03(\x0b\x32(.keelfs.report.v1.MountReport.StoreEntry\x12\x44\n\x0cstore_errors\x18\x08 \x03(\x0b\x32..keelfs.report.v1.MountReport.StoreErrorsEntry\x12@\n\ncache_hits\x18\t \x03(\x0b\x32,.keelfs.report.v1.MountReport.CacheHitsEntry\x12\x44\n\x0c\x63\x61\x63he_misses\x18\n \x03(\x0b\x32..keelfs.report.v1.MountReport.CacheMissesEntry\x12\x0e\n\x06\x65rrors\x18\x0b \x01(\x04\x12\x12\n\nread_bytes\x18\x0c \x01(\x04\x12\x15\n\rwritten_bytes\x18\r \x01(\x04\x12\x17\n\x0fset_aside_files\x18\x0e \x01(\x04\x12-\n\tset_aside\x18\x0f \x03(\x0b\x32\x1a.keelfs.report.v1.SetAside\x12\x15\n\rstore_retries\x18\x10 \x01(\x04\x12\x14\n\x0cstore_hedged\x18\x11 \x01(\x04\x12\x13\n\x0b\x64irty_bytes\x18\x14 \x01(\x04\x12\x17\n\x0fjournal_changes\x18\x15 \x01(\x04\x12\x18\n\x10requests_waiting\x18\x16 \x01(\x04\x12\x17\n\x0flongest_wait_ms\x18\x17 \x01(\x04\x12\x1d\n\x15longest_store_wait_ms\x18\x18 \x01(\x04\x12\x11\n\trss_bytes\x18\x19 \x01(\x04\x12\r\n\x05\x63pu_s\x18\x1a \x01(\x01\x12\x11\n\tconnected\x18\x1b \x01(\x08\x12\x13\n\x0b\x63\x61\x63he_bytes\x18\x1c \x01(\x04\x12\x17\n\x0f\x63\x61\x63he_disks_out\x18\x1d \x01(\x04\x12\x18\n\x10\x63\x61\x63he_disks_full\x18\x1e \x01(\x04\x12\x18\n\x0f\x66\x61iling_members\x18\xe8\x07 \x01(\t\x12\x1c\n\x13\x63\x61\x63he_disks_damaged\x18\xf2\x07 \x01(\x04\x12\x12\n\tlacks_key\x18\xf3\x07 \x01(\x08\x12)\n\x05users\x18\x1f \x03(\x0b\x32\x1a.keelfs.report.v1.UserLoad\x1aL\n\x0fOperationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12(\n\x05value\x18\x02 \x01(\x0b\x32\x19.keelfs.report.v1.Latency:\x02\x38\x01\x1aG\n\nStoreEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12(\n\x05value\x18\x02 \x01(\x0b\x32\x19.keelfs.report.v1.Latency:\x02\x38\x01\x1a\x32\n\x10StoreErrorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x30\n\x0e\x43\x61\x63heHitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x32\n\x10\x43\x61\x63heMissesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x42\x1bZ\x19keelfs/report/v1;reportv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akeelfs/protos/report.proto\x12\x10keelfs.report.v1\"\x98\n\n\x0bMountReport\x12\x0f\n\x07version\x18\x01 \x01(\t\x12\x0c\n\x04host\x18\x02 \x01(\t\x12\x12\n\nmountpoint\x18\x03 \x01(\t\x12\x11\n\tuptime_ms\x18\x04 \x01(\x04\x12\x41\n\noperations\x18\x05 \x03(\x0b\x32-.keelfs.report.v1.MountReport.OperationsEntry\x12\'\n\x04meta\x18\x06 \x01(\x0b\x32\x19.keelfs.report.v1.Latency\x12\x37\n\x05store\x18\x07 \x03(\x0b\x32(.keelfs.report.v1.MountReport.StoreEntry\x12\x44\n\x0cstore_errors\x18\x08 \x03(\x0b\x32..keelfs.report.v1.MountReport.StoreErrorsEntry\x12@\n\ncache_hits\x18\t \x03(\x0b\x32,.keelfs.report.v1.MountReport.CacheHitsEntry\x12\x44\n\x0c\x63\x61\x63he_misses\x18\n \x03(\x0b\x32..keelfs.report.v1.MountReport.CacheMissesEntry\x12\x0e\n\x06\x65rrors\x18\x0b \x01(\x04\x12\x12\n\nread_bytes\x18\x0c \x01(\x04\x12\x15\n\rwritten_bytes\x18\r \x01(\x04\x12\x17\n\x0fset_aside_files\x18\x0e \x01(\x04\x12-\n\tset_aside\x18\x0f \x03(\x0b\x32\x1a.keelfs.report.v1.SetAside\x12\x15\n\rstore_retries\x18\x10 \x01(\x04\x12\x14\n\x0cstore_hedged\x18\x11 \x01(\x04\x12\r\n\x05\x63pu_s\x18\x12 \x01(\x01\x12\x11\n\tconnected\x18\x13 \x01(\x08\x12\x13\n\x0b\x64irty_bytes\x18\x14 \x01(\x04\x12\x17\n\x0fjournal_changes\x18\x15 \x01(\x04\x12\x18\n\x10requests_waiting\x18\x16 \x01(\x04\x12\x17\n\x0flongest_wait_ms\x18\x17 \x01(\x04\x12\x1d\n\x15longest_store_wait_ms\x18\x18 \x01(\x04\x12\x11\n\trss_bytes\x18\x19 \x01(\x04\x12\x13\n\x0b\x63\x61\x63he_bytes\x18\x1a \x01(\x04\x12\x17\n\x0f\x63\x61\x63he_disks_out\x18\x1b \x01(\x04\x12\x18\n\x10\x63\x61\x63he_disks_full\x18\x1c \x01(\x04\x12\x1b\n\x13\x63\x61\x63he_disks_damaged\x18\x1d \x01(\x04\x12\x17\n\x0f\x66\x61iling_members\x18\x1e \x01(\t\x12\x11\n\tlacks_key\x18\x1f \x01(\x08\x12)\n\x05users\x18  \x03(\x0b\x32\x1a.keelfs.report.v1.UserLoad\x1aL\n\x0fOperationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12(\n\x05value\x18\x02 \x01(\x0b\x32\x19.keelfs.report.v1.Latency:\x02\x38\x01\x1aG\n\nStoreEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12(\n\x05value\x18\x02 \x01(\x0b\x32\x19.keelfs.report.v1.Latency:\x02\x38\x01\x1a\x32\n\x10StoreErrorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x30\n\x0e\x43\x61\x63heHitsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a\x32\n\x10\x43\x61\x63heMissesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"(\n\x07Latency\x12\x0e\n\x06\x63ounts\x18\x01 \x03(\x04\x12\r\n\x05sum_s\x18\x02 \x01(\x01\"\'\n\x08SetAside\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\r\n\x05place\x18\x02 \x01(\t\"u\n\x08UserLoad\x12\x0b\n\x03uid\x18\x01 \x01(\r\x12\x0b\n\x03job\x18\x02 \x01(\t\x12\x18\n\x10operations_per_s\x18\x03 \x01(\x01\x12\x18\n\x10read_bytes_per_s\x18\x04 \x01(\x01\x12\x1b\n\x13written_bytes_per_s\x18\x05 \x01(\x01\x42\x1bZ\x19keelfs/report/v1;reportv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,22 +42,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MOUNTREPORT_CACHEHITSENTRY']._serialized_options = b'8\001'
   _globals['_MOUNTREPORT_CACHEMISSESENTRY']._loaded_options = None
   _globals['_MOUNTREPORT_CACHEMISSESENTRY']._serialized_options = b'8\001'
-  _globals['_LATENCY']._serialized_start=48
-  _globals['_LATENCY']._serialized_end=88
-  _globals['_SETASIDE']._serialized_start=90
-  _globals['_SETASIDE']._serialized_end=129
-  _globals['_USERLOAD']._serialized_start=131
-  _globals['_USERLOAD']._serialized_end=248
-  _globals['_MOUNTREPORT']._serialized_start=251
-  _globals['_MOUNTREPORT']._serialized_end=1558
-  _globals['_MOUNTREPORT_OPERATIONSENTRY']._serialized_start=1255
-  _globals['_MOUNTREPORT_OPERATIONSENTRY']._serialized_end=1331
-  _globals['_MOUNTREPORT_STOREENTRY']._serialized_start=1333
-  _globals['_MOUNTREPORT_STOREENTRY']._serialized_end=1404
-  _globals['_MOUNTREPORT_STOREERRORSENTRY']._serialized_start=1406
-  _globals['_MOUNTREPORT_STOREERRORSENTRY']._serialized_end=1456
-  _globals['_MOUNTREPORT_CACHEHITSENTRY']._serialized_start=1458
-  _globals['_MOUNTREPORT_CACHEHITSENTRY']._serialized_end=1506
-  _globals['_MOUNTREPORT_CACHEMISSESENTRY']._serialized_start=1508
-  _globals['_MOUNTREPORT_CACHEMISSESENTRY']._serialized_end=1558
+  _globals['_MOUNTREPORT']._serialized_start=49
+  _globals['_MOUNTREPORT']._serialized_end=1353
+  _globals['_MOUNTREPORT_OPERATIONSENTRY']._serialized_start=1050
+  _globals['_MOUNTREPORT_OPERATIONSENTRY']._serialized_end=1126
+  _globals['_MOUNTREPORT_STOREENTRY']._serialized_start=1128
+  _globals['_MOUNTREPORT_STOREENTRY']._serialized_end=1199
+  _globals['_MOUNTREPORT_STOREERRORSENTRY']._serialized_start=1201
+  _globals['_MOUNTREPORT_STOREERRORSENTRY']._serialized_end=1251
+  _globals['_MOUNTREPORT_CACHEHITSENTRY']._serialized_start=1253
+  _globals['_MOUNTREPORT_CACHEHITSENTRY']._serialized_end=1301
+  _globals['_MOUNTREPORT_CACHEMISSESENTRY']._serialized_start=1303
+  _globals['_MOUNTREPORT_CACHEMISSESENTRY']._serialized_end=1353
+  _globals['_LATENCY']._serialized_start=1355
+  _globals['_LATENCY']._serialized_end=1395
+  _globals['_SETASIDE']._serialized_start=1397
+  _globals['_SETASIDE']._serialized_end=1436
+  _globals['_USERLOAD']._serialized_start=1438
+  _globals['_USERLOAD']._serialized_end=1555
 # @@protoc_insertion_point(module_scope)

@@ -26,20 +26,31 @@ class _Grouping:
 class _GroupingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Grouping.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     GROUPING_TOTAL: _Grouping.ValueType  # 0
+    """Neither by owner nor by directory."""
     GROUPING_USER: _Grouping.ValueType  # 1
+    """By the files' owner."""
     GROUPING_GROUP: _Grouping.ValueType  # 2
+    """By the files' group."""
     GROUPING_DIRECTORY: _Grouping.ValueType  # 3
+    """By subdirectory."""
 
-class Grouping(_Grouping, metaclass=_GroupingEnumTypeWrapper): ...
+class Grouping(_Grouping, metaclass=_GroupingEnumTypeWrapper):
+    """How usage is broken down."""
 
 GROUPING_TOTAL: Grouping.ValueType  # 0
+"""Neither by owner nor by directory."""
 GROUPING_USER: Grouping.ValueType  # 1
+"""By the files' owner."""
 GROUPING_GROUP: Grouping.ValueType  # 2
+"""By the files' group."""
 GROUPING_DIRECTORY: Grouping.ValueType  # 3
+"""By subdirectory."""
 Global___Grouping: _TypeAlias = Grouping  # noqa: Y015
 
 @_typing.final
 class ScanRequest(_message.Message):
+    """The request of Scan."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
@@ -48,14 +59,17 @@ class ScanRequest(_message.Message):
     USAGE_FIELD_NUMBER: _builtins.int
     BUCKET_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
+    """The name of the volume."""
     path: _builtins.bytes
-    """of a directory"""
+    """The directory to scan, from the volume's root."""
     usage: Global___Grouping.ValueType
-    """of the files below `path`"""
+    """Adds up the files below `path`."""
     bucket: Global___Grouping.ValueType
-    """of the volume's objects; `path` must be its root"""
+    """Adds up the volume's objects. `path` must be the root."""
     @_builtins.property
-    def find(self) -> Global___FindFiles: ...
+    def find(self) -> Global___FindFiles:
+        """Lists the matching files."""
+
     def __init__(
         self,
         *,
@@ -77,17 +91,22 @@ Global___ScanRequest: _TypeAlias = ScanRequest  # noqa: Y015
 
 @_typing.final
 class FindFiles(_message.Message):
+    """A search for files."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CONDITIONS_FIELD_NUMBER: _builtins.int
     DETAILS_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     details: _builtins.bool
+    """Also return their attributes."""
     @_builtins.property
-    def conditions(self) -> Global___Conditions: ...
+    def conditions(self) -> Global___Conditions:
+        """Which files to list."""
+
     @_builtins.property
     def position(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """of the last piece, to continue a scan that was interrupted"""
+        """The `position` of the last piece received, to resume an interrupted scan."""
 
     def __init__(
         self,
@@ -106,7 +125,7 @@ Global___FindFiles: _TypeAlias = FindFiles  # noqa: Y015
 
 @_typing.final
 class Conditions(_message.Message):
-    """the fields of FileSelection in keelfs/core/lifecycle/selection.py"""
+    """Conditions that a file must all meet. The names are those of FileSelection in keelfs/core/lifecycle/selection.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -118,13 +137,21 @@ class Conditions(_message.Message):
     UNMODIFIED_NS_FIELD_NUMBER: _builtins.int
     UNUSED_NS_FIELD_NUMBER: _builtins.int
     larger: _builtins.int
+    """It is larger than this many bytes."""
     smaller: _builtins.int
+    """It is smaller than this many bytes."""
     uid: _builtins.int
+    """It has this owner."""
     gid: _builtins.int
+    """It has this group."""
     unmodified_ns: _builtins.int
+    """It has not been modified for this long."""
     unused_ns: _builtins.int
+    """It has been neither read nor modified for this long."""
     @_builtins.property
-    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Shell patterns, one of which must match its whole name."""
+
     def __init__(
         self,
         *,
@@ -169,7 +196,7 @@ Global___Conditions: _TypeAlias = Conditions  # noqa: Y015
 
 @_typing.final
 class ScanPiece(_message.Message):
-    """an empty one shows that the scan goes on"""
+    """One message of Scan. An empty one shows that the scan is still running."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -180,19 +207,27 @@ class ScanPiece(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     IS_QUEUED_FIELD_NUMBER: _builtins.int
     is_queued: _builtins.bool
-    """the scan waits for others to end"""
+    """Whether the scan is waiting for others to end."""
     @_builtins.property
-    def found(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundFiles]: ...
-    @_builtins.property
-    def cells(self) -> _containers.RepeatedCompositeFieldContainer[Global___UsageCell]: ...
-    @_builtins.property
-    def skipped(self) -> _containers.RepeatedCompositeFieldContainer[Global___SkippedDirectory]: ...
-    @_builtins.property
-    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """for people: what the figures leave out"""
+    def found(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundFiles]:
+        """The next matching files."""
 
     @_builtins.property
-    def position(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def cells(self) -> _containers.RepeatedCompositeFieldContainer[Global___UsageCell]:
+        """The next usage totals."""
+
+    @_builtins.property
+    def skipped(self) -> _containers.RepeatedCompositeFieldContainer[Global___SkippedDirectory]:
+        """Directories that were not scanned."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Explanations of what the figures leave out."""
+
+    @_builtins.property
+    def position(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Where a search can be resumed."""
+
     def __init__(
         self,
         *,
@@ -213,17 +248,21 @@ Global___ScanPiece: _TypeAlias = ScanPiece  # noqa: Y015
 
 @_typing.final
 class FoundFiles(_message.Message):
+    """Matching files in one directory."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     DIRECTORY_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     DETAILS_FIELD_NUMBER: _builtins.int
     directory: _builtins.bytes
-    """from the request's path, with a slash after each name"""
+    """Its path relative to the request's, with a slash after each name."""
     names: _builtins.bytes
-    """separated by NUL"""
+    """The names of the files, separated by NUL."""
     @_builtins.property
-    def details(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileDetails]: ...
+    def details(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileDetails]:
+        """The attributes of each file, if requested."""
+
     def __init__(
         self,
         *,
@@ -241,6 +280,8 @@ Global___FoundFiles: _TypeAlias = FoundFiles  # noqa: Y015
 
 @_typing.final
 class FileDetails(_message.Message):
+    """The attributes of a matching file."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
@@ -251,13 +292,19 @@ class FileDetails(_message.Message):
     MODIFIED_S_FIELD_NUMBER: _builtins.int
     USED_S_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode number."""
     mode: _builtins.int
+    """The mode, as in st_mode."""
     uid: _builtins.int
+    """The owner."""
     gid: _builtins.int
+    """The group."""
     size: _builtins.int
+    """The size in bytes."""
     modified_s: _builtins.int
+    """When it was last modified, as policies count that."""
     used_s: _builtins.int
-    """as policies count them"""
+    """When it was last used, as policies count that."""
     def __init__(
         self,
         *,
@@ -279,6 +326,8 @@ Global___FileDetails: _TypeAlias = FileDetails  # noqa: Y015
 
 @_typing.final
 class UsageCell(_message.Message):
+    """One total in a usage report."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -289,16 +338,19 @@ class UsageCell(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     COST_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
-    """of the directory, or the owner's ID in digits; empty if there is none"""
+    """The key of the grouping: a directory's name, or a user or group ID in decimal. Empty if there is none."""
     storage_class: _builtins.str
+    """The name of the storage class."""
     unused_days: _builtins.int
-    """for `usage`: one of AGES_DAYS in keelfs/core/lifecycle/usage_terms.py"""
+    """For `usage`, the age bracket: one of AGES_DAYS in keelfs/core/lifecycle/usage_terms.py."""
     part: _builtins.str
-    """for `bucket`: a BucketPart of that module"""
+    """For `bucket`, what keeps the data: a BucketPart of that module."""
     bytes: _builtins.int
+    """The size of the data."""
     files: _builtins.int
+    """The number of files."""
     cost: _builtins.float
-    """for a month"""
+    """The cost per month."""
     def __init__(
         self,
         *,
@@ -320,13 +372,16 @@ Global___UsageCell: _TypeAlias = UsageCell  # noqa: Y015
 
 @_typing.final
 class SkippedDirectory(_message.Message):
+    """A junction, or a directory that the caller may not read."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PATH_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
+    """The path of the directory."""
     volume: _builtins.str
-    """if it is a junction; otherwise the caller may not read it"""
+    """The attached volume, if it is a junction."""
     def __init__(
         self,
         *,
@@ -343,7 +398,7 @@ Global___SkippedDirectory: _TypeAlias = SkippedDirectory  # noqa: Y015
 
 @_typing.final
 class ScanOrder(_message.Message):
-    """from the server to its child process"""
+    """The job that a server gives to its scanning process."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -353,13 +408,17 @@ class ScanOrder(_message.Message):
     GRANT_JSON_FIELD_NUMBER: _builtins.int
     GRANT_TOP_FIELD_NUMBER: _builtins.int
     top: _builtins.int
-    """the inode at the request's path"""
+    """The inode number at the request's path."""
     now_ns: _builtins.int
+    """The time from which ages are counted."""
     grant_json: _builtins.str
+    """A tenant's grant, as a JSON object."""
     grant_top: _builtins.int
-    """for a tenant"""
+    """The inode number of that grant's directory."""
     @_builtins.property
-    def request(self) -> Global___ScanRequest: ...
+    def request(self) -> Global___ScanRequest:
+        """The caller's request."""
+
     def __init__(
         self,
         *,

@@ -139,7 +139,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EINVAL, "no-mirror", "this cluster is not a mirror, and accepts writes already")
         owner = await promotion.successor(self._resources)
         if owner is not None:
-            text = f"cluster {owner.cluster} at {owner.source} is running and owns the data; promote its mirror"
+            text = f"cluster {owner.cluster} at {owner.admins} is running and owns the data; promote its mirror"
             raise AdminError(errno.EEXIST, "replaced", text)
         if not force:
             text = f"{succession.text(fence)}. If that cluster was never promoted, or no longer exists, use --force"
@@ -202,7 +202,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         owner = changelog_pb2.StandingReply(
             epoch=succession.epoch(self._txn) + 1,
             cluster=self._resources.cluster_id(),
-            source=self._resources.admins(),
+            admins=self._resources.admins(),
             clients=self._resources.clients(),
         )
         try:
@@ -309,7 +309,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         held = positions.holdings_in(request)
         counts = await leader_state.followed_by.report(
             request.cluster,
-            request.source,
+            request.admins,
             request.index,
             request.now_ns,
             through=request.through,
@@ -321,7 +321,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             await node_grants.add_own(self._resources, leader_state.writes)
         recorded = await local_uses.record(self._txn, leader_state.writes, request)
         return changelog_pb2.ReportReply(
-            lapsed=not counts, used_recorded=recorded, cluster=self._resources.cluster_id(), source=self._resources.admins()
+            lapsed=not counts, used_recorded=recorded, cluster=self._resources.cluster_id(), admins=self._resources.admins()
         )
 
     @answering
@@ -331,7 +331,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             return changelog_pb2.StandingReply()
         reply = promotion.standing(self._resources, turn)
         if at is not None:  # this one follows the cluster that has been promoted
-            reply.cluster, reply.source = at.cluster, at.source
+            reply.cluster, reply.admins = at.cluster, at.source
         return reply
 
     @answering

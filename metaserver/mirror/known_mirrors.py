@@ -203,7 +203,7 @@ def _described(txn: ReadTxn, known: MirrorProgress, newest: int) -> changelog_pb
     behind, held = max(newest - known.index, 0), known.holdings
     return changelog_pb2.KnownMirror(
         cluster=known.cluster,
-        source=known.source,
+        admins=known.source,
         index=known.index,
         behind=behind,
         lag_ms=max(machine.last_time(txn) - known.has_ns, 0) // 1_000_000 if behind else 0,

@@ -74,8 +74,8 @@ async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str)
                 if record.index > owner.at or len(ops) != 1 or type(ops[0]) is not EndMirror:
                     raise FsError(errno.ESTALE, f"the new owner no longer knows how it was promoted: {ANEW}")
                 entry = log_format.decode_entry(record.index, record.payload)
-                await _propose(resources, [TurnMirror(owner.cluster, owner.source, record.digest, record.payload, entry)])
-                _log.warning("this mirror follows the new owner", owner=owner.cluster, at=owner.source, index=record.index)
+                await _propose(resources, [TurnMirror(owner.cluster, owner.admins, record.digest, record.payload, entry)])
+                _log.warning("this mirror follows the new owner", owner=owner.cluster, at=owner.admins, index=record.index)
                 return int(record.index)
     raise FsError(errno.EAGAIN, "the new owner stopped sending changes; try again")
 

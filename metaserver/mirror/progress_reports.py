@@ -78,7 +78,7 @@ class Reports:
             return
         request = changelog_pb2.ReportRequest(
             cluster=self._resources.cluster_id(),
-            source=self._resources.admins(),
+            admins=self._resources.admins(),
             index=index,
             now_ns=now_ns,
             through=self._between.source if self._between is not None else "",
@@ -116,9 +116,9 @@ class Reports:
     async def _learn(self, reply: changelog_pb2.ReportReply, answered: str) -> None:
         """Take the source's list of nodes, if it has the address that has answered. Otherwise the list may be useless from
         here, as behind a NAT."""
-        if reply.cluster == self._cluster and reply.source != self._source.source and answered in reply.source.split(","):
+        if reply.cluster == self._cluster and reply.admins != self._source.source and answered in reply.admins.split(","):
             try:
-                await new_source.relocate(self._resources, reply.cluster, reply.source)
-                self._source.source = reply.source
+                await new_source.relocate(self._resources, reply.cluster, reply.admins)
+                self._source.source = reply.admins
             except (FsError, ReplicationError) as error:
                 _log.warning("cannot record the new addresses of the source", reason=str(error))

@@ -77,10 +77,10 @@ async def fence(resources: ServerResources, owner: Any) -> Result:
     """Make this cluster refuse writes permanently, because `owner` (a StandingReply) owns its data. Raises FsError,
     ReplicationError."""
     succession.require_newer(resources.store, owner.epoch)  # mirrors would stop even at a fence that was refused
-    op = ops.Fence(owner.epoch, owner.cluster, owner.source, owner.index, owner.digest, owner.clients)
+    op = ops.Fence(owner.epoch, owner.cluster, owner.admins, owner.index, owner.digest, owner.clients)
     result = await log_alone(resources, op, resources.time.steady_ns())
     if result.count:
-        _log.warning("another cluster has replaced this one, which accepts no writes", owner=owner.cluster, at=owner.source)
+        _log.warning("another cluster has replaced this one, which accepts no writes", owner=owner.cluster, at=owner.admins)
     return result
 
 
@@ -104,7 +104,7 @@ def standing(resources: ServerResources, turn: Handover) -> changelog_pb2.Standi
     return changelog_pb2.StandingReply(
         epoch=turn.epoch,
         cluster=resources.cluster_id(),
-        source=resources.admins(),
+        admins=resources.admins(),
         clients=resources.clients(),
         index=turn.index,
         digest=bytes.fromhex(turn.digest),

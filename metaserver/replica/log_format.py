@@ -83,7 +83,7 @@ def _limits(m: dump_pb2.Limits | raft_pb2.SetQuota, there: bool) -> Limits | Non
 def _loaded_chunk(m: dump_pb2.Chunk) -> LoadedChunk:
     digests = tuple([(one.slice, one.digests) for one in m.digests])
     classes = tuple([(one.slice, one.name, one.since_ns) for one in m.classes])
-    return LoadedChunk(m.index, m.extents, tuple(m.again), digests, classes)
+    return LoadedChunk(m.index, m.extents, tuple(m.shared_slices), digests, classes)
 
 
 def _loaded_node(m: dump_pb2.Node) -> LoadedNode:
@@ -95,7 +95,19 @@ def _loaded_node(m: dump_pb2.Node) -> LoadedNode:
         return LoadedNode(*common)
     attributes = tuple([(one.name, one.value) for one in m.xattrs])
     limits = _limits(m.limits, m.HasField("limits"))
-    rare = (m.flags, m.rdev, m.target, attributes, m.acl, m.default_acl, m.link, m.more, limits, m.removed_from, m.trash_days)
+    rare = (
+        m.flags,
+        m.rdev,
+        m.target,
+        attributes,
+        m.acl,
+        m.default_acl,
+        m.link,
+        m.continues,
+        limits,
+        m.removed_from,
+        m.trash_days,
+    )
     return LoadedNode(*common, *rare)
 
 

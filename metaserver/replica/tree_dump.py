@@ -209,7 +209,7 @@ class TreeWalk:
 
     def _with_origin(self, nodes: Iterator[Node], label: bytes) -> Iterator[Node]:
         for node in nodes:
-            if not node.more:
+            if not node.continues:
                 node.removed_from = self._origins.get(trash.origin_of(label, None)[0], 0)
             yield node
 
@@ -254,7 +254,7 @@ class TreeWalk:
             for key, value in self._txn.scan(keys.chunks(inode.ino)):
                 if self._size >= BATCH_BYTES:
                     yield node
-                    node = Node(more=number)
+                    node = Node(continues=number)
                 self._add_chunk(node, keys.short_at(key, 9), value)
         yield node
 
@@ -274,7 +274,7 @@ class TreeWalk:
             for held in extents.slices(value):
                 if self._shares and self._txn.get(keys.slice_refs(held.slice)) is not None:
                     if held.slice in self._shared:
-                        chunk.again.append(held.slice)
+                        chunk.shared_slices.append(held.slice)
                         continue
                     self._shared.add(held.slice)
                 if self._has_classes and (stored := slice_classes.find(self._txn, held.slice)) and stored.name:

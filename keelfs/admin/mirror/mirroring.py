@@ -183,7 +183,7 @@ def _create(source: AdminClient, data: Path, made: NodeSettings, connect: Connec
             node_grant.add(owner, made.name)
         report = changelog_pb2.ReportRequest(
             cluster=cluster,
-            source=made.told_admin,
+            admins=made.told_admin,
             index=standing.index if standing.is_mirror else newest.last,
             now_ns=newest.now_ns,
             node=NODE + made.name if made.tls is not None else "",

@@ -64,7 +64,7 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
     """Judge the mirrors of a Raft group by their reports to its leader."""
     has_copy = any(mirror.covers for mirror in mirrors)
     for mirror in mirrors:
-        name = f"the mirror {mirror.cluster[:8]} at {mirror.source}"
+        name = f"the mirror {mirror.cluster[:8]} at {mirror.admins}"
         level = Level.DEGRADED if mirror.own_store else Level.OK
         if mirror.lapsed:
             text = f"{name} was away or behind for too long, so deleted data is no longer kept for it"

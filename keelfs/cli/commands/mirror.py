@@ -291,7 +291,7 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
                 (
                     *place.values(),
                     one.cluster[:8],
-                    f"{one.source}\nthrough {one.through}" if one.through else one.source,
+                    f"{one.admins}\nthrough {one.through}" if one.through else one.admins,
                     one.index,
                     f"{one.behind} entries, {one.lag_ms / 1000:.0f} s",
                     f"{one.silent_ms / 1000:.0f} s ago" if one.has_reported else "none with this leader",

@@ -76,7 +76,7 @@ BAD = {
     "itself as its directory": [ROOT, Node(name=b"d", mode=0o40755, parent=1)],
     "another name of what is not there": [ROOT, Node(name=b"x", link=5)],
     "another name of a directory": [ROOT, DIR, Node(name=b"x", link=1)],
-    "more of a directory": [ROOT, DIR, Node(more=1)],
+    "more of a directory": [ROOT, DIR, Node(continues=1)],
     "too many nodes": [ROOT, *[file(b"%d" % number) for number in range(10)]],
     "a link to nowhere": [ROOT, Node(name=b"l", mode=0o120777)],
     "half an extent": [ROOT, file(chunks=[Chunk(extents=extent()[:-1])])],
@@ -90,7 +90,7 @@ BAD = {
     "a chunk twice": [ROOT, file(chunks=[Chunk(extents=extent()), Chunk(extents=extent(number=8))])],
     "a run from before the start": [ROOT, file(chunks=[run(1, 2)])],
     "a run over another chunk": [ROOT, file(chunks=[Chunk(extents=extent()), run(2, 2)])],
-    "a run over an earlier chunk": [ROOT, file(chunks=[Chunk(extents=extent())]), Node(more=1, chunks=[run(2, 2)])],
+    "a run over an earlier chunk": [ROOT, file(chunks=[Chunk(extents=extent())]), Node(continues=1, chunks=[run(2, 2)])],
     "inline bytes that are missing": [ROOT, file(chunks=[Chunk(extents=extent(size=5 | INLINE))])],
     "inline bytes of another size": [
         ROOT,
@@ -100,8 +100,8 @@ BAD = {
     "an attribute twice": [ROOT, file(xattrs=[Xattr(name=b"user.a"), Xattr(name=b"user.a")])],
     "an attribute without a namespace": [ROOT, file(xattrs=[Xattr(name=b"a")])],
     "an ACL that is none": [ROOT, file(acl=b"x")],
-    "more of a FIFO": [ROOT, Node(name=b"p", mode=0o10644), Node(more=1)],
-    "more of a file after its second name": [ROOT, file(), Node(name=b"x", link=1), Node(more=1)],
+    "more of a FIFO": [ROOT, Node(name=b"p", mode=0o10644), Node(continues=1)],
+    "more of a file after its second name": [ROOT, file(), Node(name=b"x", link=1), Node(continues=1)],
     "another name of the next node": [ROOT, Node(name=b"x", link=1)],
     "a file that is too large": [ROOT, file(size=FILE_SIZE_MAX + 1)],
     "an extent beyond the end of a later chunk": [ROOT, file(size=CHUNK_BYTES + 4, chunks=[Chunk(index=1, extents=extent())])],
@@ -165,7 +165,7 @@ def test_the_same_dump_goes_on_and_another_is_refused() -> None:
 
 def test_half_a_volume_can_be_destroyed() -> None:
     world, volume = begun()
-    shared = Chunk(extents=extent(), again=[7])
+    shared = Chunk(extents=extent(), shared_slices=[7])
     nodes = (ROOT, DIR, file(parent=1, chunks=[Chunk(extents=extent())]), file(b"g", chunks=[shared]), Node(name=b"h", link=2))
     assert put(world, volume, 0, *nodes).count == 1
     while world.serve(e.DestroyVolume(volume, 2)).count:
@@ -265,7 +265,7 @@ def loaded(world: World, path: bytes) -> Inode:
 def test_a_file_may_continue_in_the_next_batch() -> None:
     world, volume = begun()
     put(world, volume, 0, ROOT, file(size=2 * CHUNK_BYTES, chunks=[Chunk(extents=extent())]))
-    more = Node(more=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
+    more = Node(continues=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
     assert put(world, volume, 1, more).count == 2
     assert loaded(world, b"f").allocated == 9005
     assert put(world, volume, 2, more).errno == errno.EINVAL

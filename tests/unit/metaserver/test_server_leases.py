@@ -220,7 +220,7 @@ async def test_a_session_of_another_volume_recalls_nothing(held: Scene) -> None:
 
 async def test_a_planned_failover_waits_for_the_changes_of_leaseholders(held: Scene) -> None:
     held.mine.frozen = True
-    owner = changelog_pb2.StandingReply(epoch=1, cluster="the mirror", source="mirror:7421")
+    owner = changelog_pb2.StandingReply(epoch=1, cluster="the mirror", admins="mirror:7421")
     async with channel(held.harness.admin, None) as opened:
         request = changelog_pb2.ReplaceRequest(cluster=held.mine.attached.cluster, owner=owner)
         replacing = changelog_pb2_grpc.MirrorStub(opened).Replace(request)

@@ -85,10 +85,10 @@ async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
 
 async def test_a_removed_node_loses_the_grant_that_it_had_for_mirrors(tmp_path):
     async with grown(tmp_path, ("n1", "n2")) as (first, _), line(first.harness) as call:
-        await call.ok("Mirror.Report", cluster="far", source="127.0.0.1:1")
+        await call.ok("Mirror.Report", cluster="far", admins="127.0.0.1:1")
         assert grant_table.of_name(first.server.store, "node:n2")
         await call.ok("Admin.RemoveMember", name="n2", force=True)
-        await call.ok("Mirror.Report", cluster="far", source="127.0.0.1:1")
+        await call.ok("Mirror.Report", cluster="far", admins="127.0.0.1:1")
         assert not grant_table.of_name(first.server.store, "node:n2")
 
 

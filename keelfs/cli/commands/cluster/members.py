@@ -102,7 +102,7 @@ def reconnect(
     with admin(view.leader_first, target=server) as client:
         failures += [f"a store may still name the old addresses: {one}" for one in store_owner.update_records(client)]
         for one in client.mirrors():
-            say(f"if the mirror at {one.source} has lost its source, run: keelfs mirror follow --source {server} MIRROR")
+            say(f"if the mirror at {one.admins} has lost its source, run: keelfs mirror follow --source {server} MIRROR")
     if failures:
         raise ClientError("\n".join([*failures, "correct that, and repeat the command"]), exit_code=ExitCode.PARTIAL)
 

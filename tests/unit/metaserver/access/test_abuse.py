@@ -77,8 +77,8 @@ async def test_a_read_only_mirror_takes_neither_a_position_nor_the_limits_of_an_
         scene = await Scene().build(site)
         await site.grant("good", Role.MIRROR)
         await site.grant("bad", Role.MIRROR, mode=Mode.READ_ONLY)
-        await good.ok("Mirror.Report", cluster="c1", source="127.0.0.1:1", index=1, now_ns=1)
-        await bad("Mirror.Report", cluster="c1", source="127.0.0.1:2", index=1 << 60, now_ns=1 << 62)
+        await good.ok("Mirror.Report", cluster="c1", admins="127.0.0.1:1", index=1, now_ns=1)
+        await bad("Mirror.Report", cluster="c1", admins="127.0.0.1:2", index=1 << 60, now_ns=1 << 62)
         assert [one.node for one in positions.all_positions(site.server.store)] == ["good"]
         admin = pb.OnBehalf(identity="admin", grant_json=scene.admin.attached.grant_json)
         await site.client("bad").peer(relayed=True, on_behalf=admin)

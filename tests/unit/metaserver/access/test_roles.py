@@ -18,7 +18,7 @@ from tests.unit.metaserver.admin_calls import METHODS, SERVICES, Failure, is_den
 
 VOL = {"volume": "vol"}
 OWN = VOL | {"path": b"d"}
-FAR = {"cluster": "far", "source": "127.0.0.1:1"}
+FAR = {"cluster": "far", "admins": "127.0.0.1:1"}
 
 #: For each call: who may make it besides admin, and a request. "reader" is a mirror whose grant is read-only.
 EXPECTED = {

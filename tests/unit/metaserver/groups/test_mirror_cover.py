@@ -26,7 +26,7 @@ from tests.kit.servers.raft_groups import Groups, groups
 
 
 async def report(cluster: Groups, group: int, site: str = "far", **held: Any) -> None:
-    request = ReportRequest(cluster=f"{site}-{group}", source="far:1", index=1, site=site, **held)
+    request = ReportRequest(cluster=f"{site}-{group}", admins="far:1", index=1, site=site, **held)
     await cluster.admin(lambda client: client.report_mirror(request), at=group)
 
 

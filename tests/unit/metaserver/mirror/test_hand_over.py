@@ -87,7 +87,7 @@ async def test_roles_stores_and_further_mirrors_go_over_and_back(tmp_path):
                 await new.server.leader_state.writes.call(ops.SetVolume(volume.id, '{"far_store": ""}'))
             assert not (await status(new)).unfinished
         assert numbers.counter(east.server.store, keys.NEXT_SLICE) == next_slice, "many switchovers would use up the numbers"
-        late = changelog_pb2.StandingReply(epoch=1, cluster=west.server.cluster_id, source=west.admin)
+        late = changelog_pb2.StandingReply(epoch=1, cluster=west.server.cluster_id, admins=west.admin)
         with pytest.raises(FsError, match="epoch 1 is over"):
             await promotion.fence(east.server.resources, late)
         copied(west, tmp_path / "chained", address="127.0.0.1:1")
@@ -162,7 +162,7 @@ async def test_the_second_of_two_promoted_mirrors_is_not_healthy(tmp_path, monke
     may_notify = hold(monkeypatch, promotion.Predecessor, "run")
     async with sites(tmp_path, "west") as (east, west), mirror_stub(east) as stub:
         await fill(west)
-        third = changelog_pb2.StandingReply(epoch=1, cluster="third", source="127.0.0.1:1")
+        third = changelog_pb2.StandingReply(epoch=1, cluster="third", admins="127.0.0.1:1")
         await promote(west, force=True)
         await stub.Replace(changelog_pb2.ReplaceRequest(cluster=east.server.cluster_id, owner=third))
         may_notify.set()
@@ -173,7 +173,7 @@ async def test_the_second_of_two_promoted_mirrors_is_not_healthy(tmp_path, monke
 async def test_a_third_site_that_was_promoted_meanwhile_learns_of_the_other_owner(tmp_path, monkeypatch):
     may_take_over = hold(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west), mirror_stub(east) as stub:
-        third = changelog_pb2.StandingReply(epoch=1, cluster="third", source="127.0.0.1:1")
+        third = changelog_pb2.StandingReply(epoch=1, cluster="third", admins="127.0.0.1:1")
         await fill(west)
         await hand_over(east, west)
         for _ in ("paused", "a mirror"):

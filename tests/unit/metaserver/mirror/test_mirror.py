@@ -307,7 +307,7 @@ async def test_a_source_whose_mirror_never_took_over_takes_its_data_back(tmp_pat
         for wrong in ("other", ""):
             with pytest.raises(grpc.aio.AioRpcError, match="not"):
                 await home.Replace(changelog_pb2.ReplaceRequest(cluster=wrong))
-        owner = changelog_pb2.StandingReply(epoch=1, cluster=copy.server.cluster_id, source=copy.admin)
+        owner = changelog_pb2.StandingReply(epoch=1, cluster=copy.server.cluster_id, admins=copy.admin)
         await home.Replace(changelog_pb2.ReplaceRequest(cluster=source.server.cluster_id, owner=owner))
         peer = await source.peer()
         assert (await peer.create(b"f")).errno == errno.EROFS
@@ -349,7 +349,7 @@ async def test_mirrors_that_do_not_answer_delay_the_source_only_briefly(tmp_path
     with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections and never answers
         async with serving(home) as source, mirror_stub(source) as stub:
             where = ",".join(f"127.0.0.1:{port}" for port in (silent.getsockname()[1], 1))
-            await stub.Report(changelog_pb2.ReportRequest(cluster="gone", source=where, index=1, now_ns=1))
+            await stub.Report(changelog_pb2.ReportRequest(cluster="gone", admins=where, index=1, now_ns=1))
         async with asyncio.timeout(20), serving(home, volume=False) as source:
             assert not (await (await source.peer()).create(b"f")).errno
 
