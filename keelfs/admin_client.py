@@ -404,10 +404,6 @@ class AdminClient(FileCalls, AccessCalls):
         """The grants that the caller can use now."""
         return list(self._call_node("OwnGrants", admin_pb2.OwnGrantsRequest()).grants_json)
 
-    def evict_session(self, volume: str, session: int) -> str:
-        """Expire a session, and return its client's name."""
-        return str(self._call("EvictSession", admin_pb2.EvictSessionRequest(volume=volume, session=session)).client)
-
     # activity
 
     def overview(self, volume: str = "") -> activity_pb2.OverviewReply:

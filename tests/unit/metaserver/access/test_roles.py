@@ -106,7 +106,7 @@ EXPECTED = {
     "Mirror.SetStore": ("", {}),
     "Mirror.Arrived": ("", {}),
     "Mirror.Copied": ("", {}),
-    "Mirror.Follow": ("mirror", FAR),
+    "Mirror.Follow": ("mirror", {"cluster": "far", "source": "127.0.0.1:1"}),
     "Mirror.List": ("operator", {}),
     "Mirror.Report": ("mirror reader", FAR),
     "Mirror.Forget": ("mirror", {"cluster": "far"}),

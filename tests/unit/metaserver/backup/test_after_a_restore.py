@@ -6,6 +6,7 @@ import asyncio
 import json
 import shutil
 import time
+from functools import partial
 from pathlib import Path
 from unittest import mock
 from unittest.mock import Mock
@@ -19,7 +20,7 @@ from keelfs.admin.stores import backup_setup, moving, store_owner
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
-from keelfs.cli.commands.volume import format_volume
+from keelfs.cli.commands.volume import destroy_volume, format_volume
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import ownership
 from keelfs.objects.object_store import ObjectStoreError
@@ -210,3 +211,40 @@ async def test_another_cluster_finds_the_data_of_an_earlier_backup_after_a_move(
     shutil.rmtree(bucket.path / "vol")  # as the move has allowed
     async with serving(tmp_path / "other", volume=False) as site:
         assert await store_of_copy(site, bucket, name) == "new"
+
+
+@pytest.mark.full
+async def test_a_copy_is_refused_while_its_data_is_in_two_stores(bucket: Bucket, tmp_path: Path) -> None:
+    new = Bucket(tmp_path / "new").store.url
+    async with bucket.served(tmp_path / "data") as site, serving(tmp_path / "other", volume=False) as other:
+        before = await back_up(site)
+        with mock.patch.object(moving, "_finish", side_effect=ClientError("interrupted")), pytest.raises(ClientError):
+            await ask(site, lambda client: moving.move(client, "vol", new, print))
+        during = await back_up(site)
+        for target, backup in ((site, "latest"), (site, during), (other, "latest")):
+            with pytest.raises(ClientError, match="is moving to another store"):
+                await store_of_copy(target, bucket, backup)
+        assert await store_of_copy(site, bucket, before) == bucket.path.name
+        await ask(site, lambda client: moving.move(client, "vol", new, print, settle_s=0))
+        opened = source.OpenedArchive(bucket.archive, bucket.store.url)
+        chosen = source.chosen(opened, "vol", during)
+        done = await ask(site, lambda client: volume_restore.restore(opened, chosen, 0, client, "second", silent))
+        assert store_owner.store_urls(done.loaded.volume) == [new]
+        assert "unless that move has finished" in done.loaded.warnings[0]
+
+
+@pytest.mark.parametrize("is_interrupted", [True, False])
+async def test_a_destroy_can_be_repeated_or_says_what_it_has_left(bucket: Bucket, tmp_path: Path, is_interrupted: bool) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        destroy = partial(destroy_volume, f"keel://{site.listen}/vol", yes=True, force=True, admin_at=site.admin)
+        error = RuntimeError("killed") if is_interrupted else ObjectStoreError("denied", transient=False)
+        with (
+            mock.patch("keelfs.objects.purge._deletable", side_effect=error),
+            pytest.raises(Exception, match=r"killed|below vol/"),
+        ):
+            await asyncio.to_thread(destroy)
+        if is_interrupted:
+            await asyncio.to_thread(destroy)
+            assert not list(bucket.store.list("vol/"))
+        assert not await ask(site, lambda client: list(client.volumes()))
