@@ -195,8 +195,10 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
         paths = [components(await self._place(call, volume, inode)) if inode else list(names) for inode, names in locations]
         shared = b"/".join(os.path.commonprefix(paths))  # noqa: RUF071  # these are lists, so it compares whole names
         grant = self._resources.policy.mount_grant(call.caller, volume, shared)
-        # A token's calls all run at its own directory, to which its request IDs belong.
-        return await self._sessions.get(call.caller, volume, (call.caller.limit or grant).path)
+        if call.caller.limit is not None:  # a token's calls run at the highest directory that it could mount, for their IDs
+            covering = [other for other in call.grants if other.covers(volume, shared)]
+            grant = min(covering, key=lambda other: len(other.path), default=grant)
+        return await self._sessions.get(call.caller, volume, grant.path)
 
     async def _place(self, call: Call, volume: str, ino: int) -> bytes:
         """The directory of the grant under which a call uses an inode."""

@@ -13,12 +13,12 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2, meta_service_pb2
 from tests.kit.servers.stream_peer import Harness, channel
 
 SERVICES = [
     one
-    for file in (admin_pb2, activity_pb2, changelog_pb2, health_pb2, reflection_pb2)
+    for file in (admin_pb2, activity_pb2, changelog_pb2, meta_service_pb2, health_pb2, reflection_pb2)
     for one in file.DESCRIPTOR.services_by_name.values()
 ]
 METHODS = {f"{service.name}.{method.name}": method for service in SERVICES for method in service.methods}

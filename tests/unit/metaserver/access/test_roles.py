@@ -108,6 +108,7 @@ EXPECTED = {
     "Mirror.Forget": ("mirror", {"cluster": "far"}),
     "Mirror.Standing": ("mirror reader", {}),
     "Mirror.Replace": ("mirror", {"owner": FAR | {"epoch": 1}}),
+    **{method: ("mount", VOL) for method in METHODS if method.startswith("Meta.")},
     "Health.Check": ("operator mirror reader mount", {}),
     "Health.List": ("", {}),
     "Health.Watch": ("operator mirror reader mount", {}),

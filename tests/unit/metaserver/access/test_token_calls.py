@@ -112,7 +112,9 @@ async def test_a_token_that_is_wider_than_its_grant_gets_the_grant(site):
     await site.grant("narrow", path=b"a")
     async with bearer(site, token(site, "narrow", {"path": ""}, attached=["*"])) as call:
         await call.ok("Admin.GetQuota", **OWN)
+        await call.ok("Meta.GetAttr", **OWN)
         assert is_denied(await call("Admin.GetQuota", volume="vol"))
+        assert is_denied(await call("Meta.GetAttr", volume="vol", path="/"))
 
 
 async def test_a_token_does_not_lead_past_a_directory_that_its_users_may_not_search(site):

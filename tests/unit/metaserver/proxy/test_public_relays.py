@@ -13,9 +13,9 @@ from keelfs.protos.referral import NO_RELAY
 from tests.kit.servers.raft_groups import groups
 from tests.unit.metaserver.access.token_site import signed
 from tests.unit.metaserver.admin_calls import Line, is_denied, line, token_line
-from tests.unit.metaserver.proxy_site import Site, site
+from tests.unit.metaserver.proxy_site import Site, nodes, site
 
-__all__ = ["site"]  # a fixture
+__all__ = ["nodes", "site"]  # fixtures
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -40,6 +40,26 @@ async def test_a_follower_relays_over_one_channel_and_the_token_stays_confined(s
         assert is_denied(await call("Admin.GetQuota", volume=site.volume))
         call.metadata += (NO_RELAY,)
         assert (await call("Admin.GetQuota", volume=site.volume, path=b"a")).reason == "not-leader"
+
+
+async def require_confined(admin: Line, call: Line, volume: str) -> None:
+    """Check Meta with an administrator's certificate, and with a token for the directory "a"."""
+    await admin.ok("Meta.MkDir", volume=volume, path="/a")
+    outside = (await admin.ok("Meta.MkDir", volume=volume, path="/b")).attributes.inode
+    await asyncio.gather(*(call.ok("Meta.Create", volume=volume, path=f"/a/{number}") for number in range(20)))
+    assert len((await admin.ok("Meta.ReadDir", volume=volume, path="/a")).entries) == 20
+    assert (await call("Meta.Create", volume=volume, path="/a/0")).code is grpc.StatusCode.ALREADY_EXISTS
+    assert is_denied(await call("Meta.MkDir", volume=volume, path="/b/new"))
+    assert is_denied(await call("Meta.Rename", volume=volume, path="/a/0", new_path="/b/0"))
+    assert (await call("Meta.MkDir", volume=volume, inode=outside, path="new")).code is grpc.StatusCode.NOT_FOUND
+    assert not (await admin.ok("Meta.ReadDir", volume=volume, inode=outside)).entries
+
+
+async def test_meta_works_through_a_follower_until_the_token_is_revoked(site: Site) -> None:
+    async with line(site.followers[1].harness) as admin, at_follower(site, "a") as call, line(site.leader.harness) as leader:
+        await require_confined(admin, call, site.volume)
+        await leader.ok("Admin.RevokeToken", token=call.metadata[0][1].removeprefix("Bearer "))
+        assert (await call("Meta.GetAttr", volume=site.volume, path="/a")).code is grpc.StatusCode.UNAUTHENTICATED
 
 
 async def test_hops_are_limited_and_only_nodes_count_them(site: Site) -> None:
@@ -76,6 +96,7 @@ async def test_a_call_that_hangs_at_the_leader_is_cancelled_there(site: Site, mo
         assert events.empty()
 
 
+@pytest.mark.full
 async def test_a_call_reaches_another_raft_group_past_a_dead_node(tmp_path, monkeypatch) -> None:
     route = relay.Route
     monkeypatch.setattr(relay, "Route", lambda addresses: route(("127.0.0.1:1", *addresses)))
@@ -90,5 +111,7 @@ async def test_a_call_reaches_another_raft_group_past_a_dead_node(tmp_path, monk
                 assert is_denied(hidden := await call(method, volume="secret"))
                 assert hidden == await call(method, volume="missing")
             assert (await admin("Admin.Summary", volume="far")).reason == "elsewhere"
+            async with bearer(first.admin.admin, first.certs, "far", "a") as confined:
+                await require_confined(admin, confined, "far")
             await cluster.stop(2)
             assert (await call("Admin.GetQuota", volume="far")).code is grpc.StatusCode.UNAVAILABLE
