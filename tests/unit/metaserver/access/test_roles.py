@@ -112,10 +112,11 @@ EXPECTED = {
     "Mirror.Forget": ("mirror", {"cluster": "far"}),
     "Mirror.Standing": ("mirror reader", {}),
     "Mirror.Replace": ("mirror", {"owner": FAR | {"epoch": 1}}),
+    **{method: ("mount", VOL) for method in METHODS if method.startswith("Meta.")},
     "Health.Check": ("operator mirror reader mount", {}),
     "Health.List": ("", {}),
     "Health.Watch": ("operator mirror reader mount", {}),
-    "ServerReflection.ServerReflectionInfo": ("operator", {"list_services": ""}),
+    "ServerReflection.ServerReflectionInfo": ("operator mirror reader mount", {"list_services": ""}),
 }
 #: The library does not implement it, so it has no rule: even an administrator is denied.
 WITHOUT_RULE = "Health.List"
