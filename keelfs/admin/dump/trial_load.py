@@ -60,7 +60,7 @@ class TrialLoad:
 
     def _count(self, nodes: tuple[LoadedNode, ...]) -> None:
         for node in nodes:
-            if not node.continues:
+            if not node.more:
                 self._found["names"] += 1
                 if not node.link:
                     self._found["directories" if node.mode >> 12 == _DIR else "files"] += 1
