@@ -22,6 +22,10 @@ class AccessCalls(abc.ABC):
         """Revoke grants, and return them as JSON."""
         return list(self._call("RevokeGrant", request).grants_json)
 
+    def evict_session(self, volume: str, session: int) -> str:
+        """Expire a session, and return its client's name."""
+        return str(self._call("EvictSession", admin_pb2.EvictSessionRequest(volume=volume, session=session)).client)
+
     def missing_copies(self, index: int = 0) -> admin_pb2.MissingCopiesReply:
         """Ask whether the backups and the mirrors have the changes up to an index; 0: all so far."""
         return self._call("MissingCopies", admin_pb2.MissingCopiesRequest(index=index), reads=True)  # type: ignore[no-any-return]

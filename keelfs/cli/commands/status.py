@@ -249,7 +249,7 @@ def _tell_format(nodes: Sequence[NodeView]) -> None:
 
 
 def _show_health(view: ClusterView, verdict: HealthVerdict) -> None:
-    is_mirror = view.status_of(view.leader).evidence.mirror.mirrors
+    is_mirror = view.status_of(view.leader).evidence.mirror.is_mirror
     show(f"{verdict.level.value}: {_summary(view, verdict)}{'; this cluster is a mirror' if is_mirror else ''}")
     for problem in verdict.problems:
         show(f"- {problem}")

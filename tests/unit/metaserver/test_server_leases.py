@@ -63,8 +63,8 @@ async def test_a_directory_with_an_inherited_acl_is_leased(tmp_path: Path) -> No
 async def test_a_limit_for_a_user_recalls_the_leases_and_a_tight_limit_allows_none(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         async with one.harness.admin_stub() as stub:
-            whose = admin_pb2.QuotaRequest(volume="vol", kind=ops.QUOTA_USER, number=1000)
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, inodes=100))
+            whose = admin_pb2.QuotaAccount(volume="vol", kind=ops.QUOTA_USER, number=1000)
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose, inodes=100))
         assert EVERYTHING in one.mine.recalled
         await one.harness.make_volume("small", capacity_inodes=1000)
         limited = await mount(one.harness, volume="small")
@@ -220,7 +220,7 @@ async def test_a_session_of_another_volume_recalls_nothing(held: Scene) -> None:
 
 async def test_a_planned_failover_waits_for_the_changes_of_leaseholders(held: Scene) -> None:
     held.mine.frozen = True
-    owner = changelog_pb2.StandingReply(epoch=1, cluster="the mirror", source="mirror:7421")
+    owner = changelog_pb2.StandingReply(epoch=1, cluster="the mirror", admins="mirror:7421")
     async with channel(held.harness.admin, None) as opened:
         request = changelog_pb2.ReplaceRequest(cluster=held.mine.attached.cluster, owner=owner)
         replacing = changelog_pb2_grpc.MirrorStub(opened).Replace(request)

@@ -18,7 +18,7 @@ from tests.unit.metaserver.admin_calls import METHODS, SERVICES, Failure, is_den
 
 VOL = {"volume": "vol"}
 OWN = VOL | {"path": b"d"}
-FAR = {"cluster": "far", "source": "127.0.0.1:1"}
+FAR = {"cluster": "far", "admins": "127.0.0.1:1"}
 
 #: For each call: who may make it besides admin, and a request. "reader" is a mirror whose grant is read-only.
 EXPECTED = {
@@ -36,7 +36,7 @@ EXPECTED = {
     "Admin.Status": ("operator", {}),
     "Admin.RecallFiles": ("mount", OWN),
     "Admin.InodeInfo": ("mirror reader mount", OWN),
-    "Admin.SetQuota": ("mount", {"whose": OWN, "inodes": 5}),
+    "Admin.SetQuota": ("mount", {"account": OWN, "inodes": 5}),
     "Admin.SetPolicy": ("mount", OWN | {"policy": "exempt"}),
     "Admin.RunPolicies": ("mount", OWN),
     "Admin.ListPolicies": ("mount", OWN),
@@ -63,9 +63,12 @@ EXPECTED = {
     "Admin.ReadCatalog": ("", {"group": 2}),
     "Admin.SetPlace": ("", {"name": "vol", "group": 2}),
     "Admin.MoveVolume": ("", VOL),
+    "Admin.AbortMove": ("", VOL),
+    "Admin.GetMove": ("", VOL),
     "Admin.MoveStep": ("", {"group": 2}),
     "Admin.Dump": ("", VOL),
     "Admin.EvictSession": ("operator", VOL),
+    "Admin.FlushBackups": ("operator", {}),
     "Admin.RunBackup": ("operator", VOL),
     "Admin.SetBackups": ("", {}),
     "Admin.GetBackups": ("", {}),
@@ -80,6 +83,7 @@ EXPECTED = {
     "Admin.AddMember": ("", {"name": "n2"}),
     "Admin.PromoteMember": ("", {"name": "n2"}),
     "Admin.RemoveMember": ("", {"name": "n2"}),
+    "Admin.KeepLeadership": ("", {}),
     "Admin.TransferLeadership": ("", {}),
     "Admin.Introduce": ("", {}),
     "Admin.Finalize": ("", {}),
@@ -102,12 +106,13 @@ EXPECTED = {
     "Mirror.SetStore": ("", {}),
     "Mirror.Arrived": ("", {}),
     "Mirror.Copied": ("", {}),
-    "Mirror.Follow": ("mirror", FAR),
+    "Mirror.Follow": ("mirror", {"cluster": "far", "source": "127.0.0.1:1"}),
     "Mirror.List": ("operator", {}),
     "Mirror.Report": ("mirror reader", FAR),
     "Mirror.Forget": ("mirror", {"cluster": "far"}),
     "Mirror.Standing": ("mirror reader", {}),
     "Mirror.Replace": ("mirror", {"owner": FAR | {"epoch": 1}}),
+    **{method: ("mount", VOL) for method in METHODS if method.startswith("Meta.")},
     "Health.Check": ("operator mirror reader mount", {}),
     "Health.List": ("", {}),
     "Health.Watch": ("operator mirror reader mount", {}),
@@ -173,7 +178,7 @@ async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site
         assert "secret" not in str(hidden)
         for method in ("Admin.Status", "Activity.Overview"):
             assert ['"/secret"' in str(await admin.ok(method)), "secret" in str(await call.ok(method))] == [True, False]
-        assert (await admin.ok("Admin.Status")).soft_exceeded[0].path == b"/d"
+        assert (await admin.ok("Admin.Status")).soft_exceeded[0].path == "/d"
         assert not (await call.ok("Admin.Status")).soft_exceeded[0].path
         assert is_denied(await call("Admin.ListGrants", name="mount"))
         for changes in ({"backup_count": 1, "store": "file:///mine"}, {"slices_min": 1}, []):

@@ -69,7 +69,7 @@ async def test_an_administrators_token_makes_only_the_public_calls_in_its_direct
                 await call.ok(method, **ALLOWED[method])
             elif not method.startswith("Meta."):
                 assert is_denied(await call(method)), method
-        assert "a token cannot" in (await call("Admin.SetQuota", whose=OWN, inodes=1)).text
+        assert "a token cannot" in (await call("Admin.SetQuota", account=OWN, inodes=1)).text
         for place in ({}, {"volume": "vol"}, OWN | {"path": b"b"}, OWN | {"path": b"a/../b"}, OWN | {"volume": "*"}):
             for method in ("Admin.GetQuota", "Changelog.Watch"):
                 assert is_denied(await call(method, **place)), (method, place)
@@ -112,7 +112,9 @@ async def test_a_token_that_is_wider_than_its_grant_gets_the_grant(site):
     await site.grant("narrow", path=b"a")
     async with bearer(site, token(site, "narrow", {"path": ""}, attached=["*"])) as call:
         await call.ok("Admin.GetQuota", **OWN)
+        await call.ok("Meta.GetAttr", **OWN)
         assert is_denied(await call("Admin.GetQuota", volume="vol"))
+        assert is_denied(await call("Meta.GetAttr", volume="vol", path="/"))
 
 
 async def test_a_token_does_not_lead_past_a_directory_that_its_users_may_not_search(site):
@@ -124,7 +126,7 @@ async def test_a_token_does_not_lead_past_a_directory_that_its_users_may_not_sea
     place = {"volume": "vol", "path": b"outer/inner"}
     async with bearer(site, token(site, "user", {"path": "outer/inner"})) as call:
         await call.ok("Admin.GetQuota", **place)
-        watch = call.start("Changelog.Watch", now=True, **place)
+        watch = call.start("Changelog.Watch", from_now=True, **place)
         await watch.read()
         assert not (await admin.change(setattr=pb.SetAttr(ino=outer, valid=1, mode=0o700))).errno
         assert (await call("Admin.GetQuota", **place)).code is grpc.StatusCode.NOT_FOUND
