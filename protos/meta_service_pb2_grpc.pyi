@@ -46,12 +46,15 @@ Retries and request IDs
   the path has since been renamed or removed. So use a new ID after you have fixed the cause of a failure.
 
   An ID is private to a volume and a client: a certificate's name, or a token's name, label and directory. It survives the
-  renewal of either. It is remembered for at least 10 minutes after its outcome; later it may count as new. Reusing it for
+  renewal of either, but not the replacement of that directory by another one.
+
+  An ID is remembered for at least 10 minutes after its outcome; later it may count as new. Reusing it for
   another method or other arguments changes nothing, and gives INVALID_ARGUMENT with the reason "request-id-reused". In those
-  10 minutes, a name may use 500,000 IDs in a volume, and one of its tokens 100,000; more give ENOBUFS.
+  10 minutes, a name may use 500,000 IDs in a volume, and its tokens with one label 100,000; more give ENOBUFS.
 
   Errors that keep the client from changing the volume at all are not remembered, and say nothing about earlier attempts:
-  invalid credentials, no grant, too many sessions, or a volume that is missing or read-only.
+  invalid credentials, no grant or a read-only one, too many sessions or IDs, a grant's directory that is missing, or a volume
+  that is missing or read-only. Malformed requests are not remembered either.
 
 Errors
   A failed call has a standard status code, a message for people, and two trailers: "keelfs-errno" is the Linux errno in

@@ -583,5 +583,6 @@ WITHOUT_ROW: Final = {
         *("Admin.MoveVolume", "Admin.MoveStep", "LeaveVolume", "ReceiveVolume", "RaiseNumbers"),
     ),
     "they need a store with classes; the walk is paced, and a batch has 64 slices": ("Admin.RecallFiles", "ChangeClasses"),
+    "a receipt has a bounded size, and a step deletes 500 of them": ("settle", "ExpireReceipts"),
     "it applies one of the entries above": ("MirrorRecord",),
 }

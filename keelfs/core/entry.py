@@ -58,8 +58,10 @@ from keelfs.core.result import Arrivals as Arrivals
 from keelfs.core.result import Granted as Granted
 from keelfs.core.result import Result as Result
 from keelfs.core.session_entry import CloseSession as CloseSession
+from keelfs.core.session_entry import ExpireReceipts as ExpireReceipts
 from keelfs.core.session_entry import OpenSession as OpenSession
 from keelfs.core.session_entry import SetClaims as SetClaims
+from keelfs.core.session_entry import Settle as Settle
 
 
 class SetAttrValid(enum.IntFlag):
@@ -762,6 +764,7 @@ class Item(NamedTuple):
     is_late: bool = False  # the lease or the session under which the mount has accepted it may have ended since
     seen: int = 0  # the version up to which the mount knew the files (data/late_writes.py)
     is_step: bool = False  # only for observers: it is a step of the Run that follows
+    ticket: bytes = b""  # makes it take effect once across sessions (receipts.py)
 
 
 class Entry(NamedTuple):

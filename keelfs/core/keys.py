@@ -86,6 +86,8 @@ USE_PAGE: Final = b"6"
 CLOCK_STEPS: Final = b"9"
 LATE_WRITES: Final = b"+"
 CLAIM: Final = b"!"
+RECEIPT_GENERATION: Final = b"#"
+RECEIPT: Final = b"$"
 
 TABLE: Final = (
     KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -105,7 +107,9 @@ TABLE: Final = (
     KeyKind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
     KeyKind(SLICE_CLASS, "storage class of a slice", "slice u64", "volume, its store, since when, the class; absent = default"),
     KeyKind(CLASS_CHANGE, "change of a slice's class", "volume u32, slice u64", "size, the new class"),
-    KeyKind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
+    KeyKind(
+        SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened, stateless"
+    ),
     KeyKind(
         SESSION_ACKED,
         "what a session has acknowledged",
@@ -199,6 +203,13 @@ TABLE: Final = (
         LATE_WRITES, "late writes of a session", "session u64, ino % 256 u64", "version u8; pairs of ino and version, u64 each"
     ),
     KeyKind(CLAIM, "claim on a directory", "session u64, ino u64", "version u8"),
+    KeyKind(RECEIPT_GENERATION, "newest generation of receipts", "volume u32", "version u8, number u64, its start i64"),
+    KeyKind(
+        RECEIPT,
+        "receipt; count of receipts",
+        "volume u32, generation u64, `r` or `c`, hash 16",
+        "fingerprint 16, result; count",
+    ),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -311,6 +322,9 @@ policies: Final = partial(_VOLUME, POLICY)
 junctions: Final = partial(_VOLUME, JUNCTION)
 use_page: Final = partial(_LIMITED, USE_PAGE)
 clock_steps: Final = partial(_VOLUME, CLOCK_STEPS)
+receipt_generation: Final = partial(_VOLUME, RECEIPT_GENERATION)
+receipts: Final = partial(_LIMITED, RECEIPT)  # of one generation
+all_receipts: Final = partial(_VOLUME, RECEIPT)
 
 
 def dentry(parent: int, name: bytes) -> bytes:

@@ -4,6 +4,7 @@ Rules
  - Items are applied in order. Each one checks everything before it writes, so a refused item leaves only its result.
  - Exactly once: the result of an item with seq > 0 is kept under (session, seq). If the item is sent again, it gets that result
    and is not applied again. `acked_seq` drops the results up to it; asking for a dropped one is EINVAL.
+ - Of all items with the same `ticket`, at most one takes effect, even if they come from several sessions (receipts.py).
  - An item from a session that is not open (never was, closed, expired) is refused with ESTALE and leaves nothing at all. This
    fences off expired clients.
  - An item with `at_ns` comes from a mount's journal. Later items build on it, and name it in `after`. If it has not taken
@@ -29,7 +30,7 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
-from keelfs.core import codec, entry, keys, operations, quarantine, volumes
+from keelfs.core import codec, entry, keys, operations, quarantine, receipts, volumes
 from keelfs.core.cluster import formats, mirror, moves, succession
 from keelfs.core.context import Context, journal_time
 from keelfs.core.data import late_writes
@@ -280,6 +281,8 @@ def _apply_item(
         result = _CANCELLED
     elif item.is_late:
         result = late_writes.apply(txn, ctx, item, partial(_run, txn, ctx, item.op))
+    elif item.ticket:
+        result = receipts.apply_once(txn, ctx, item.ticket, partial(_run, txn, ctx, item.op))
     else:
         result = _run(txn, ctx, item.op)
     if session and type(item.op) in (entry.MkDir, entry.Run) and not result.errno:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from keelfs.core.declaration import Despite, DiskUse, Does, Op, operation
-from keelfs.core.model import Ino
+from typing import Final
+
+from keelfs.core.declaration import Despite, DiskUse, Does, Leased, Op, Retry, Sent, Successor, operation
+from keelfs.core.model import Ino, Mode
+
+TICKET_BYTES: Final = 32
 
 
 @operation("open_session", "ops.session.open_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
@@ -32,3 +36,22 @@ class SetClaims(Op):
     session: int
     added: tuple[int, ...]
     removed: tuple[int, ...]
+
+
+@operation("settle", "receipts.settle", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True))  # fmt: skip
+class Settle(Op):
+    """Get the outcome of the request with this ticket. If it has none yet, this failure becomes its outcome (receipts.py)."""
+
+    ticket: bytes
+    errno: int
+    detail: str
+
+
+@operation("expire_receipts", "receipts.expire", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0,
+    volume="stated", sent=None)  # fmt: skip
+class ExpireReceipts(Op):
+    """Delete up to `limit` of a volume's expired receipts."""
+
+    volume: int
+    limit: int

@@ -175,6 +175,8 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.LEDGER: _volumes,
     keys.USE_PAGE: _volumes,
     keys.CLOCK_STEPS: _volumes,
+    keys.RECEIPT: _volumes,
+    keys.RECEIPT_GENERATION: _volumes,
     keys.OWNER: _volumes,
     keys.POLICY: _volumes,
     keys.LIMITED: _volumes,

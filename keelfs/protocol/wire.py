@@ -20,11 +20,13 @@ from keelfs.core import entry as ops
 from keelfs.core import operations
 from keelfs.core.cluster import formats
 from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
+from keelfs.core.declaration import Does, Retry
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import charged_attributes
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, CopiedRange, Ino
 from keelfs.core.ops import repack
+from keelfs.core.session_entry import TICKET_BYTES
 from keelfs.core.settings import CLASS_NAME
 from keelfs.protos import decoding, meta_pb2, wide_times
 from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
@@ -56,6 +58,7 @@ ALLOCATION_MAX: Final = 1 << 20
 RETURNED_MAX: Final = 1024
 GROUPS_MAX: Final = 65536
 DIGEST_BYTES: Final = 32
+DETAIL_CHARS_MAX: Final = 256  # of a failure in a receipt
 #: A request up to this size goes into the log as it was received; see `without_padding`.
 VERBATIM_BYTES_MAX: Final = 128
 PROTOCOL: Final = 1
@@ -71,6 +74,8 @@ _MESSAGES: Final = messages_of(meta_pb2.Request)
 if _unmatched := _MESSAGES.keys() ^ operations.REQUESTS.keys():
     raise TypeError(f"each request needs a message and a declaration, and these have only one: {sorted(_unmatched)}")
 _OUTLINE_FIELDS: Final = len(meta_pb2.Request.DESCRIPTOR.fields) - len(_KINDS) + 1
+#: The changes that depend on nothing in their session, so that another session may try them again.
+_WITH_TICKET: Final = operations.changes_with(Retry.IF_UNSENT) - operations.changes_that(Does.OPEN)
 _PERIOD_BYTES_MAX: Final = 32
 _NS: Final = 1_000_000_000
 _SYMLINK: Final = 10
@@ -155,6 +160,8 @@ _LIMITS: Final = {
     "FinishDeletes.slices": (FINISHED_MAX, errno.E2BIG),
     **dict.fromkeys(("NoteReads.inodes", "NoteReads.used"), (READS_MAX, errno.E2BIG)),
     "Run.steps": (ops.STEPS_MAX, errno.E2BIG),
+    "Settle.detail": (DETAIL_CHARS_MAX, errno.E2BIG),
+    "Settle.ticket": (TICKET_BYTES, errno.EINVAL),
     "SetXattr.value": (XATTR_VALUE_MAX, errno.E2BIG),
     "digests": (FRAME_BYTES_MAX, errno.E2BIG),
     "path": (PATH_BYTES_MAX, errno.ENAMETOOLONG),
@@ -236,6 +243,16 @@ def _check_compact(m: meta_pb2.CompactChunk) -> None:
 def _check_repack(m: meta_pb2.Repack) -> None:
     if len(m.inodes) != len(m.chunks):
         raise FsError(errno.EINVAL, f"{len(m.inodes)} inodes for {len(m.chunks)} chunks")
+
+
+def _check_settle(m: meta_pb2.Settle) -> None:
+    if len(m.ticket) != TICKET_BYTES or m.errno not in errno.errorcode:
+        raise FsError(errno.EINVAL, f"settle needs a ticket of {TICKET_BYTES} bytes, and a valid errno")
+
+
+def _check_ticket(request: meta_pb2.Request, kind: str) -> None:
+    if len(request.ticket) != TICKET_BYTES or kind not in _WITH_TICKET or request.at_ns or request.late:
+        raise FsError(errno.EINVAL, f"a ticket has {TICKET_BYTES} bytes, and is for a change of names or attributes")
 
 
 def _check_clone(m: meta_pb2.Clone) -> None:
@@ -355,6 +372,7 @@ _BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], op
     "allocate_ids": (_check_allocation, None),
     "compact_chunk": (_check_compact, _compact_chunk),
     "repack": (_check_repack, _repack),
+    "settle": (_check_settle, None),
     "clone": (_check_clone, None),
     "create_snapshot": (_check_snapshot, None),
 }
@@ -381,6 +399,8 @@ def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
     """The operation of a change that a client has sent; `kind` is a key of CHANGES. Raises FsError if it must not enter the
     log."""
     _check(message := getattr(request, kind), kind)
+    if request.ticket:
+        _check_ticket(request, kind)
     return CHANGES[kind].decode(message)
 
 
@@ -402,9 +422,8 @@ def _strip(request: meta_pb2.Request, kind: str) -> None:
         cred.ClearField("barring")
 
 
-def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool, int]:
-    """A logged change: its operation, `at_ns`, `after`, `late` and `seen`. Raises CorruptState if no version of this program
-    can have logged it."""
+def decode_change(raw: bytes) -> tuple[ops.Op, meta_pb2.Request]:
+    """A logged change: its operation and its request. Raises CorruptState if no version of this program can have logged it."""
     try:
         request = meta_pb2.Request.FromString(raw)
     except DecodeError as error:
@@ -412,7 +431,7 @@ def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool, int]:
     kind = request.WhichOneof("op")
     if kind not in CHANGES:
         raise CorruptState(f"the log holds a request that is no change known to this version: {formats.INSTALL_NEWER}")
-    return CHANGES[kind].decode(getattr(request, kind)), request.at_ns, request.after, request.late, request.seen
+    return CHANGES[kind].decode(getattr(request, kind)), request
 
 
 # --- results -> responses -------------------------------------------------------------------------------------------

@@ -33,6 +33,7 @@ from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
 _HIDDEN: Final = frozenset(
     {"parent", "name", "parent2", "name2", "ino", "ino2", "cred", "secret", "data", "value", "volume_id", "session", "client"}
     | {"digest", "digests", "payload", "identity", "way", "newer", "claims", "in_trash", "unit_parts", "next_cookies", "losses"}
+    | {"ticket", "stateless"}
 )
 _DETAIL_MAX: Final = 1024
 #: Two fields in the message, one in the details: nanoseconds since the epoch, without a limit.

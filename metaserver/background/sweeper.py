@@ -1,5 +1,5 @@
-"""Removes detached trees, expired trash and evicted trash in the background. The leader proposes this work in steps, within
-its share for background work.
+"""Removes detached trees, expired trash, evicted trash and expired receipts in the background. The leader proposes this work
+in steps, within its share for background work.
 
 It starts when every session from before this leadership has reconnected or expired, because only then are all open files known.
 Files in a tree that is being removed cannot be opened, so the list of open files in a step is still correct when the step is
@@ -16,7 +16,7 @@ from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core import keys, quarantine, reads
+from keelfs.core import keys, quarantine, reads, receipts
 from keelfs.core.cluster import succession
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
@@ -146,6 +146,7 @@ class Sweeper:
                 try:
                     if quarantine.find(self._txn, volume) is None:
                         await self._sweep(volume)
+                        await self._expire_receipts(volume)
                 except CorruptState as damage:
                     _log.error("nothing is removed from a damaged volume", volume=volume, damage=str(damage))
                 except ReplicationError as error:
@@ -173,6 +174,15 @@ class Sweeper:
             self.removed += result.count
         if removed:
             _log.info("removed trees and expired trash were deleted", volume=volume, inodes=removed)
+
+    async def _expire_receipts(self, volume: int) -> None:
+        for _ in range(TURN_STEPS):
+            if not (self._may_remove(volume) and receipts.is_expiry_due(self._txn, volume, self._writes.now_ns)):
+                return
+            async with self._share.step(STEP):
+                if (await self._writes.call(ops.ExpireReceipts(volume, STEP), overtakes=True)).errno:
+                    return  # the volume is being destroyed
+        self._wake.set()
 
     def _held(self) -> tuple[Ino, ...] | None:
         """The open inodes in trees that are being removed; None if too many files are open to check."""

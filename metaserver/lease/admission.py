@@ -133,7 +133,7 @@ class Admission:
         has waited for reports already."""
         table, message = self._table, getattr(request, kind)
         sums_up = _sums_up(stream, kind, message)
-        if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged") or sums_up):
+        if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged", "settle") or sums_up):
             return False
         if kind == "open" and self.removals.defers_open(message.ino, partial(again, reported)):
             return True

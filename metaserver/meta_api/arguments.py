@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from keelfs.core import receipts
 from keelfs.core.entry import SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl
@@ -27,6 +28,7 @@ from keelfs.protos import text_names, wide_times
 
 GROUPS_MAX: Final = 1024
 PAGE_MAX: Final = 1024
+REQUEST_ID_BYTES_MAX: Final = 128
 _DEFAULT_UMASK: Final = 0o022
 _NO_ID: Final = 2**32 - 1  # (uid_t) -1
 _MODE: Final = re.compile("0?[0-7]{1,4}")
@@ -72,6 +74,15 @@ def cred(request: Any) -> pb.Cred | None:
     if len(caller.groups) > GROUPS_MAX:
         raise FsError(errno.EINVAL, f"caller has {len(caller.groups)} groups; the limit is {GROUPS_MAX}")
     return pb.Cred(uid=_owner(caller.uid), gid=_owner(caller.gid), groups=caller.groups)
+
+
+def ticket(request: Any) -> bytes:
+    """What identifies all attempts of a change (core/receipts.py). It is empty without a request ID."""
+    if not request.request_id:
+        return b""
+    request_id = _bounded("request_id", request.request_id.encode(), REQUEST_ID_BYTES_MAX, errno.EINVAL)
+    request.DiscardUnknownFields()
+    return receipts.ticket(request_id, request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True))
 
 
 def mode_and_umask(text: str, default: int) -> tuple[int, int]:

@@ -12,7 +12,8 @@ from dataclasses import replace
 from typing import Any, Final
 
 from keelfs.base.paced import paced
-from keelfs.core import reads
+from keelfs.client.attr import Attr
+from keelfs.core import reads, receipts
 from keelfs.core.access.grant import Mode, components
 from keelfs.core.context import gone
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, XATTR_CREATE, XATTR_REPLACE
@@ -28,6 +29,7 @@ from keelfs.metaserver.meta_api.arguments import Location
 from keelfs.metaserver.meta_api.sessions import CallSession, CallSessions
 from keelfs.metaserver.meta_api.user import AT_JUNCTION, User
 from keelfs.metaserver.resources import ServerResources
+from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import meta_service_pb2 as api
 from keelfs.protos import meta_service_pb2_grpc, text_names
@@ -35,7 +37,7 @@ from keelfs.protos import meta_service_pb2_grpc, text_names
 _Handler = Callable[[Any, Any, Any], Awaitable[Any]]
 
 #: The public errno and reason for the errnos that have a special meaning here.
-_SPECIAL_ERRORS: Final = {AT_JUNCTION: (errno.EXDEV, "junction")}
+_SPECIAL_ERRORS: Final = {AT_JUNCTION: (errno.EXDEV, "junction"), receipts.REUSED: (errno.EINVAL, "request-id-reused")}
 
 
 def _public(handler: _Handler) -> _Handler:
@@ -50,6 +52,15 @@ def _public(handler: _Handler) -> _Handler:
             raise AdminError(number, reason, str(FsError(number, error.detail or os.strerror(number)))) from error
 
     return answering(answer)
+
+
+async def _settle(session: CallSession, ticket: bytes, failure: FsError) -> Attr:
+    """Return or raise the outcome that all attempts of a change share. This one may have failed because another succeeded."""
+    settle = pb.Settle(ticket=ticket, errno=failure.errno, detail=failure.detail[: wire.DETAIL_CHARS_MAX])
+    outcome = await session.ask(pb.Request(settle=settle))
+    if not outcome.attr:
+        raise FsError(outcome.count, outcome.detail)
+    return Attr(outcome.attr)
 
 
 class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
@@ -185,9 +196,15 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
 
     async def _change(self, request: Any, call: Call, change: pb.Request, **locations: Location) -> api.Attributes:
         """Make a change, whose inodes are at `locations`. Returns the attributes of its file."""
-        cred = arguments.cred(request)
+        cred, change.ticket = arguments.cred(request), arguments.ticket(request)
         session = await self._session(call, request.volume, locations.values())
-        return replies.attributes(await User(session, cred).change(change, locations))
+        try:
+            attr = await User(session, cred).change(change, locations)
+        except FsError as failure:
+            if not change.ticket or failure.errno == errno.EAGAIN:
+                raise
+            attr = await _settle(session, change.ticket, failure)
+        return replies.attributes(attr)
 
     async def _session(self, call: Call, volume: str, locations: Iterable[Location]) -> CallSession:
         """The session of the grant that covers all locations. This only chooses one: its guard confines the call."""

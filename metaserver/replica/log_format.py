@@ -225,8 +225,10 @@ def encode_service_op(item: raft_pb2.Item, op: ops.Op) -> None:
 def _decode_item(item: raft_pb2.Item) -> ops.Item:
     kind = item.WhichOneof("op")
     if kind == "client":
-        op, at_ns, after, is_late, seen = wire.decode_change(item.client)
-        return ops.Item(item.session, item.seq, item.acked_seq, op, at_ns, item.identity, after, is_late, seen)
+        op, m = wire.decode_change(item.client)
+        return ops.Item(
+            item.session, item.seq, item.acked_seq, op, m.at_ns, item.identity, m.after, m.late, m.seen, ticket=m.ticket
+        )
     if kind not in READERS:
         raise CorruptState(f"a log item holds no operation that this version knows: {formats.INSTALL_NEWER}")
     return ops.Item(item.session, item.seq, item.acked_seq, READERS[kind](getattr(item, kind)), 0, item.identity)

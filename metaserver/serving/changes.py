@@ -28,6 +28,7 @@ from keelfs.core.entry import (
     Result,
     Run,
     SetLock,
+    Settle,
     change_count,
     steps_of,
 )
@@ -171,7 +172,9 @@ class LoggedChanges:
         except FsError as error:
             self.refuse(session, stream, request, error)
             return
-        item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late, request.seen)
+        item = Item(
+            session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late, request.seen, ticket=request.ticket
+        )
         try:
             answer = self._check(session, stream, request, kind, item)
             if answer is not None and not self.writes.is_again(session.id, seq):
@@ -295,7 +298,9 @@ class LoggedChanges:
         self.admission.end(item.session, item.seq)
         if outcome.errno == errno.ESTALE and stream.ending is not None:
             return  # the session has expired first; the client sends the change again when it has woken the session
-        if not self.acknowledgements.is_unacknowledged(item.session, item.seq):
+        # Settle reports the change of an earlier attempt, so it waits for the invalidations of that one.
+        author, seq = (outcome.first, outcome.count) if type(item.op) is Settle and outcome.inode else (item.session, item.seq)
+        if not self.acknowledgements.is_unacknowledged(author, seq):
             self._return_result(stream, request_id, item, outcome)
             may_reveal = (outcome.errno or outcome.existed) and type(item.op) in _REVEALING
             if may_reveal and not item.at_ns and not changes_data(item.op):
@@ -310,7 +315,7 @@ class LoggedChanges:
                 self._return_result(stream, request_id, item, outcome)
 
             stream.lane.suspend()
-            self.acknowledgements.answer(item.session, item.seq, acknowledged)
+            self.acknowledgements.answer(author, seq, acknowledged)
 
     def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
         if stream.ending is not None and type(item.op) is AllocateIds:

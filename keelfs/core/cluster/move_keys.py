@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from typing import Final
 
-from keelfs.core import codec, keys, volumes
+from keelfs.core import codec, keys, receipts, volumes
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
@@ -92,6 +92,11 @@ def _snapshot(_: Volume, value: bytes, shift_ns: int) -> bytes:
     return catalog.encode(one._replace(steady_ns=one.steady_ns + shift_ns))
 
 
+def _receipt_generation(_: Volume, value: bytes, shift_ns: int) -> bytes:
+    generation = receipts.decode_generation(value)
+    return receipts.encode_generation(generation._replace(began_ns=_later(generation.began_ns, shift_ns)))
+
+
 #: The values with a steady time. Each group has its own, which stands still while it is down.
 _SHIFTS: Final[dict[bytes, Callable[[Volume, bytes, int], bytes]]] = {
     keys.INODE: _inode,
@@ -99,5 +104,6 @@ _SHIFTS: Final[dict[bytes, Callable[[Volume, bytes, int], bytes]]] = {
     keys.TREE: _account,
     keys.OWNER: _account,
     keys.SNAPSHOT: _snapshot,
+    keys.RECEIPT_GENERATION: _receipt_generation,
     keys.CLOCK_STEPS: lambda _, value, shift_ns: clock.shifted(value, shift_ns),
 }

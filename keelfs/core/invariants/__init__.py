@@ -20,6 +20,7 @@ from keelfs.core.invariants import (
     namespace,
     numbers,
     policies,
+    receipts,
     removals,
     snapshots,
     succession,
@@ -83,6 +84,7 @@ RULES: Final[dict[int, str]] = {
     60: "A junction is an immutable directory that names a volume, and exactly the junctions are listed.",
     61: "A policy is valid and belongs to a directory, and exactly these directories are listed.",
     62: "Only existing inodes have a day in the use map of their volume.",
+    63: "Receipts belong to an existing volume, and to a generation that has begun.",
 }
 
 
@@ -108,6 +110,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     attributes.check,
     junctions.check,
     policies.check,
+    receipts.check,
 )
 
 

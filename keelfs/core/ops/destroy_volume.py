@@ -13,7 +13,7 @@ import errno
 from itertools import islice
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, receipts
 from keelfs.core.cluster import moves
 from keelfs.core.cluster.catalog import exists as has_groups
 from keelfs.core.context import Context, load_known, load_volume
@@ -40,7 +40,7 @@ def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
         _fence(txn, ctx, volume)
     if txn.get(keys.detached(volume.id, volume.root)) is None and not _close_sessions(txn, volume):  # before `_empty`
         return Result(count=1)
-    if op.limit < 1:
+    if op.limit < 1 or receipts.destroy(txn, volume.id, op.limit):
         return Result(count=1)
     if (result := _remove_snapshots(txn, ctx, op)).count:
         return result

@@ -24,6 +24,7 @@ from keelfs.core.repair import (
     links,
     lost,
     policies,
+    receipts,
     snapshots,
     succession,
     trash,
@@ -66,6 +67,7 @@ STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Repai
     (frozenset({27, 28, 29}), accounts.recount),
     (frozenset({48}), trash.recount),
     (frozenset({62}), uses.drop_missing),
+    (frozenset({63}), receipts.drop_strays),
     (frozenset({40, 41}), succession.repair),
     (frozenset({44}), volumes.release),
 )

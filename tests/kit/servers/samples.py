@@ -134,6 +134,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "await": pb.AwaitAcknowledged(seq=1),
         "ask for a lock": pb.LockWait(seq=1),
         "cancel a lock": pb.CancelLock(seq=1),
+        "settle": pb.Settle(ticket=bytes(32), errno=1),
         "ask for a clone": pb.CloneProgress(seq=1),
         "list the trash": pb.ListRemoved(),
         "return quota": pb.ReturnQuota(pool=1),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from keelfs.core import codec, keys, quarantine
+from keelfs.core import codec, keys, quarantine, receipts
 from keelfs.core import entry as e
 from keelfs.core.cluster import positions, succession
 from keelfs.core.codec import Ledger
@@ -252,4 +252,8 @@ DAMAGE = {
     60: [put(keys.junction(1, "other"), codec.encode_counter(3))],
     61: [put(keys.policy(1, 3), codec.MARK)],
     62: [put(keys.use_page(1, 9), b"\x01" * 513)],
+    63: [
+        put(keys.receipt_generation(9), receipts.encode_generation(receipts.Generation(1, 0))),
+        put(keys.receipts(1, 1) + b"c" + bytes(16), codec.encode_count(1)),
+    ],
 }

@@ -57,6 +57,7 @@ OPS = {
         ops.SetLock,
         {"ino": U64, "owner": U64, "kind": U32, "type": U32, "first": U64, "last": U64, "pid": U32, "wait": st.booleans()},
     ),
+    "settle": (ops.Settle, {"ticket": NAME, "errno": U32, "detail": st.text(max_size=20)}),
     "cancel_lock": (ops.CancelLock, {"seq": U64}),
     "fallocate": (ops.Fallocate, {"ino": U64, "mode": U32, "offset": U64, "length": U64, "kill_priv": st.booleans()}),
     "copy_range": (
@@ -147,6 +148,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.GrowClone, U64, U64, U32, U64, U64, st.lists(PIECE, max_size=3).map(tuple)),
     st.just(ops.ChangeClasses(1, "Cool", (2,), (3,), (b"C",), (4,), ("Hot",), (5,))),
     st.builds(ops.DropClone, U64, U64),
+    st.builds(ops.ExpireReceipts, U32, U32),
     st.builds(ops.SetClaims, U64, st.tuples(U64), st.tuples(U64, U64)),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),

@@ -26,6 +26,8 @@ HOUSEKEEPING = {
     "note_reads",
     "reap",
     "set_claims",
+    "settle",
+    "expire_receipts",
     "recharge",
     "change_classes",
     "set_lock",

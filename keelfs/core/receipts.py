@@ -1,0 +1,221 @@
+"""Receipts: the outcomes of changes that have a request ID, by which a retry in another session takes effect only once.
+
+Each attempt carries the same *ticket*: a hash of the request ID, followed by a fingerprint of the request.
+
+Rules
+ - A change that succeeds gets its receipt in the same transaction. Later attempts are refused with EALREADY. They do not get
+   the first result, because their paths may have led to other inodes, and observers would pair these with that result.
+ - After any failure, the client sends Settle. That returns the outcome in the receipt, and first makes this failure the outcome
+   if there is none. So a failure is final too: a delayed attempt meets its receipt.
+ - A receipt belongs to its session's identity. Tokens may share an identity, so theirs also belong to the session's root.
+ - A volume's receipts are kept in generations, of which the last two count. Each lasts for at least GENERATION_NS.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import struct
+from collections.abc import Callable
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context, load_volume
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.result import Result
+from keelfs.core.session_entry import TICKET_BYTES, ExpireReceipts, Settle
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+GENERATION_NS: Final = 600 * 1_000_000_000
+#: The most receipts in one generation: of a name with all its tokens, and of its tokens with one label.
+PER_NAME_MAX: Final = 500_000
+PER_TOKEN_MAX: Final = 100_000
+#: The errno of Settle for a request ID that was used for another request.
+REUSED: Final = errno.ENOTUNIQ
+HASH_BYTES: Final = TICKET_BYTES // 2
+
+_GENERATION: Final = struct.Struct(">BQq")
+#: The kinds of keys within a generation.
+_COUNT: Final = b"c"
+_RECEIPT: Final = b"r"
+
+
+class Generation(NamedTuple):
+    """A volume's newest generation. `began_ns` is a steady time."""
+
+    number: int
+    began_ns: int
+
+
+class Receipt(NamedTuple):
+    """`outcome` is the result of every Settle with this fingerprint."""
+
+    fingerprint: bytes
+    outcome: Result
+
+
+def ticket(request_id: bytes, request: bytes) -> bytes:
+    return _hash(request_id) + _hash(request)
+
+
+def apply_once(txn: WriteTxn, ctx: Context, ticket: bytes, apply: Callable[[], Result]) -> Result:
+    """Apply a change unless its ticket has a receipt, and write one if the change succeeds."""
+    try:
+        slot = _Slot(txn, ctx, ticket)
+        if slot.find() is not None:
+            return Result(errno.EALREADY, "an earlier attempt with this request ID has an outcome")
+        slot.require_capacity()
+    except FsError as refusal:
+        return Result(refusal.errno, refusal.detail)
+    if not (result := apply()).errno:
+        slot.fill(Result(inode=result.inode, first=ctx.session, count=ctx.seq))
+    return result
+
+
+def settle(txn: WriteTxn, ctx: Context, op: Settle) -> Result:
+    """Find or record the outcome of a request. Result for a success: inode, and first and count, the session and seq of that
+    attempt. For a failure: count, its errno, and detail. It is no refusal, because a refusal writes nothing."""
+    slot = _Slot(txn, ctx, op.ticket)
+    if (receipt := slot.find()) is not None:
+        if receipt.fingerprint != slot.fingerprint:
+            raise FsError(REUSED, "this request ID was used for another request; give each change a new one")
+        return receipt.outcome._replace(again=True)
+    if op.errno == errno.EALREADY:
+        raise FsError(errno.EAGAIN, "the outcome of the earlier attempt has just expired")
+    slot.require_capacity()
+    slot.fill(failure := Result(count=op.errno, detail=op.detail))
+    return failure
+
+
+class _Slot:
+    """The place for the receipt of one ticket. Raises FsError if the session may not have receipts."""
+
+    def __init__(self, txn: WriteTxn, ctx: Context, ticket: bytes) -> None:
+        value = txn.get(keys.session(ctx.session))
+        # A mount also opens sessions for its users, who must not reach the receipts of its identity.
+        if value is None or not (session := codec.decode_session(ctx.session, value, 0)).stateless:
+            raise FsError(errno.EINVAL, "only a stateless session may use request IDs")
+        name, is_token, _ = session.identity.partition("/")
+        owner = (session.root if is_token else 0).to_bytes(8) + session.identity.encode()
+        self.fingerprint: Final = ticket[HASH_BYTES:]
+        self._txn = txn
+        self._volume = ctx.volume
+        self._generation = _current(txn, ctx.volume, ctx.entry_ns)
+        self._suffix = _RECEIPT + _hash(ticket[:HASH_BYTES] + owner)
+        self._limits = {name: PER_NAME_MAX, session.identity: PER_TOKEN_MAX} if is_token else {name: PER_NAME_MAX}
+
+    def find(self) -> Receipt | None:
+        for number in (self._generation.number, self._generation.number - 1):
+            if (value := self._txn.get(keys.receipts(self._volume, number) + self._suffix)) is not None:
+                return _decode_receipt(value)
+        return None
+
+    def require_capacity(self) -> None:
+        for identity, limit in self._limits.items():
+            if self._count(identity) >= limit:
+                detail = f"{identity or 'this client'} has used {limit} request IDs within 10 minutes; try again later"
+                raise FsError(errno.ENOBUFS, detail)
+
+    def fill(self, outcome: Result) -> None:
+        self._txn.put(keys.receipt_generation(self._volume), encode_generation(self._generation))
+        self._txn.put(self._key(self._suffix), self.fingerprint + codec.encode_result(outcome))
+        for identity in self._limits:
+            self._txn.put(self._count_key(identity), codec.encode_count(self._count(identity) + 1))
+
+    def _count(self, identity: str) -> int:
+        value = self._txn.get(self._count_key(identity))
+        return 0 if value is None else codec.decode_count(value)
+
+    def _count_key(self, identity: str) -> bytes:
+        return self._key(_COUNT + _hash(identity.encode()))
+
+    def _key(self, suffix: bytes) -> bytes:
+        return keys.receipts(self._volume, self._generation.number) + suffix
+
+
+def _hash(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()[:HASH_BYTES]
+
+
+# --- expiry -----------------------------------------------------------------------------------------------------------
+
+
+def is_expiry_due(txn: ReadTxn, volume: int, now_ns: int) -> bool:
+    """Whether ExpireReceipts would change anything at this steady time."""
+    if (stored := _stored(txn, volume)) is None:
+        return False
+    return stored != _current(txn, volume, now_ns) or bool(_expired(txn, volume, stored, 1))
+
+
+def expire(txn: WriteTxn, ctx: Context, op: ExpireReceipts) -> Result:
+    """Begin a new generation if that is due, and delete keys of the generations that no longer count."""
+    load_volume(txn, op.volume)
+    generation = _current(txn, op.volume, ctx.entry_ns)
+    txn.put(keys.receipt_generation(op.volume), encode_generation(generation))
+    _delete(txn, op.volume, _expired(txn, op.volume, generation, op.limit))
+    return Result()
+
+
+def destroy(txn: WriteTxn, volume: int, limit: int) -> bool:
+    """Delete up to `limit` keys of any generation. Returns whether there was anything to delete."""
+    if txn.get(keys.receipt_generation(volume)) is None:
+        return False
+    _delete(txn, volume, _oldest(txn, volume, limit))
+    return True
+
+
+def _stored(txn: ReadTxn, volume: int) -> Generation | None:
+    value = txn.get(keys.receipt_generation(volume))
+    return None if value is None else decode_generation(value)
+
+
+def _current(txn: ReadTxn, volume: int, now_ns: int) -> Generation:
+    """The generation for new receipts, which may not be stored yet."""
+    if (stored := _stored(txn, volume)) is None:
+        return Generation(1, now_ns)
+    return stored if now_ns < stored.began_ns + GENERATION_NS else Generation(stored.number + 1, now_ns)
+
+
+def _oldest(txn: ReadTxn, volume: int, limit: int) -> list[bytes]:
+    return [key for key, _ in islice(txn.scan(keys.all_receipts(volume)), limit)]
+
+
+def _expired(txn: ReadTxn, volume: int, current: Generation, limit: int) -> list[bytes]:
+    return list(takewhile(lambda key: generation_of(key) < current.number - 1, _oldest(txn, volume, limit)))
+
+
+def _delete(txn: WriteTxn, volume: int, old_keys: list[bytes]) -> None:
+    """Delete keys, and the volume's generation with the last of them, so that an idle volume needs no more work."""
+    for key in old_keys:
+        txn.delete(key)
+    if not _oldest(txn, volume, 1):
+        txn.delete(keys.receipt_generation(volume))
+
+
+# --- encoding ---------------------------------------------------------------------------------------------------------
+
+
+def generation_of(key: bytes) -> int:
+    return keys.number_at(key, 5)
+
+
+def encode_generation(generation: Generation) -> bytes:
+    return _GENERATION.pack(codec.VERSION, *generation)
+
+
+def decode_generation(value: bytes) -> Generation:
+    if len(value) == _GENERATION.size:
+        version, number, began_ns = _GENERATION.unpack(value)
+        if version == codec.VERSION and 0 < number < 1 << 63:
+            return Generation(number, began_ns)
+    raise CorruptState(f"a generation of receipts: {len(value)} bytes that start with {value[:16].hex()}")
+
+
+def decode(key: bytes, value: bytes) -> Receipt | int:
+    """Decode a receipt or a count. Raises CorruptState."""
+    return codec.decode_count(value) if key[:-HASH_BYTES].endswith(_COUNT) else _decode_receipt(value)
+
+
+def _decode_receipt(value: bytes) -> Receipt:
+    return Receipt(value[:HASH_BYTES], codec.decode_result(value[HASH_BYTES:]))

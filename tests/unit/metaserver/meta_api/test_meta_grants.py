@@ -1,0 +1,132 @@
+"""A call gets what a mount with the same credentials would get, and no input gets more."""
+
+from __future__ import annotations
+
+import errno
+import random
+import time
+from typing import Any
+
+import grpc
+import pytest
+
+from keelfs.core import entry as ops
+from keelfs.core import invariants
+from keelfs.core.access.grant import Mode
+from keelfs.protos import meta_service_pb2 as api
+from tests.kit.budget import Budget
+from tests.kit.servers.granted import Site
+from tests.kit.servers.meta_calls import MetaCalls, meta_calls, refused
+from tests.unit.metaserver.access.token_site import LIMIT, signed
+
+
+@pytest.fixture(autouse=True)
+async def _tree(meta: MetaCalls) -> None:
+    for directory in ("team", "teammate"):
+        await meta.MkDir(directory, mode="777")
+        await meta.Create(f"{directory}/f", mode="666")
+
+
+@pytest.mark.parametrize("issuer", ["team", "admin"])
+async def test_a_confined_token_cannot_get_out(site: Site, meta: MetaCalls, issuer: str) -> None:
+    await site.grant("team")
+    await site.apply(ops.CreateSnapshot(await meta.inode("/"), b"s", ops.ROOT))
+    trashed = (await meta.Create("teammate/removed")).attributes.inode
+    await meta.Unlink("teammate/removed")
+    outside = ["/", "teammate", "teammate/f", ".trash", ".snapshots/s", ".snapshots/s/teammate/f"]
+    async with meta_calls(site.client(issuer), signed(site.certs, issuer, limit=LIMIT | {"name": issuer})) as token:
+        for path in (*outside, "missing"):
+            await refused(token.GetAttr(path), errno.EACCES)
+            await refused(token.Link(path, new_path="team/stolen"), errno.EACCES)
+            await refused(token.Rename("team/f", new_path=f"{path}/planted"), errno.EACCES)
+        for inode in (*[await meta.inode(path) for path in outside], trashed, 999):
+            assert (await refused(token.GetAttr(inode=inode), errno.ENOENT)).details() == f"ENOENT: inode {inode} is gone"
+            await refused(token.Link(inode=inode, new_path="team/stolen"), errno.ENOENT)
+            await refused(token.Rename("team/f", new_inode=inode, new_path="planted"), errno.ENOENT)
+        await token.Symlink("team/up", target="..")
+        await refused(token.Lookup("team/up/teammate"), errno.ENOTDIR)
+        await refused(token.Lookup("..", inode=await token.inode("team")), errno.EINVAL)
+        await refused(token.Rename("team", new_path="team/x"), errno.EACCES)
+        await refused(token.GetAttr("team", volume="other"), errno.EACCES)
+        assert await token.names("team") == ["f", "up"]
+
+
+async def test_a_renewed_token_keeps_its_request_ids(site: Site) -> None:
+    await site.grant("team")
+    client, renewed = site.client("team"), signed(site.certs, exp=int(time.time()) + 3600)
+    async with meta_calls(client, signed(site.certs)) as old, meta_calls(client, renewed) as new:
+        assert await old.MkDir("team/d", request_id="1") == await new.MkDir("team/d", request_id="1")
+    async with meta_calls(client, signed(site.certs, limit=LIMIT | {"path": "teammate"})) as sibling:
+        await sibling.MkDir("teammate/d", request_id="1")
+
+
+async def test_reads_and_changes_act_as_the_grants_users(site: Site, meta: MetaCalls) -> None:
+    await site.grant("team", path=b"team", users=(1000, 1001), groups=(100,))
+    await meta.MkDir("team/private", mode="770", caller={"uid": 1001, "gid": 7})
+    async with meta_calls(site.client("team")) as team:
+        made = (await team.Create("team/g")).attributes
+        assert (made.uid, made.gid) == (1000, 100)
+        await team.ReadDir("team/private", caller={"uid": 1001, "gid": 100})
+        for caller in (None, {"uid": 0, "gid": 0}, {"uid": 1000, "gid": 7, "groups": [7]}):
+            await refused(team.ReadDir("team/private", caller=caller), errno.EACCES)
+        await site.grant("team", path=b"team", users=(1000,), groups=(100,), squash=True)
+        assert (await team.Create("team/h", caller={"uid": 0, "gid": 0})).attributes.uid == 1000
+
+
+async def test_each_file_is_used_under_its_own_grant(site: Site, meta: MetaCalls) -> None:
+    await site.grant("team", path=b"team")
+    await site.grant("team", path=b"teammate", mode=Mode.READ_ONLY)
+    async with meta_calls(site.client("team")) as team:
+        writable, readable = await team.inode("team/f"), await team.inode("teammate/f")
+        await team.GetAttr(inode=readable)
+        await refused(team.SetAttr(inode=readable, mode="600"), errno.EROFS)
+        await refused(team.Link(inode=readable, new_path="team/g"), errno.EACCES)
+        first = await team.SetAttr(inode=writable, mode="600", request_id="1")
+        await meta.Rename("team/f", new_path="outside")
+        assert await team.SetAttr(inode=writable, mode="600", request_id="1") == first
+
+
+async def test_a_replaced_directory_and_a_revocation_apply_at_once(site: Site, meta: MetaCalls) -> None:
+    await site.grant("team", path=b"team")
+    async with meta_calls(site.client("team")) as team:
+        assert await team.names("team") == ["f"]
+        await meta.Rename("team", new_path="archive")
+        await refused(team.names("team"), errno.ENOENT)
+        await meta.MkDir("team")
+        assert await team.names("team") == []
+        await site.revoke("team")
+        await refused(team.names("team"), errno.EACCES)
+
+
+_TEXTS = ("", "/", "team", "team/f", "team/g", "team/.snapshots", "f", "777", "user.a", "system.posix_acl_access", "\0", "é")
+_REFUSALS = ("refused", "denied", "request-id-reused")
+_NUMBERS = (*range(9), 2**31 - 1)
+
+
+def _random_fields(draw: random.Random, message: Any) -> dict[str, Any]:
+    def value(field: Any) -> Any:
+        if field.message_type:
+            return _random_fields(draw, field.message_type)
+        if field.type in (field.TYPE_STRING, field.TYPE_BYTES):
+            text = draw.choice(_TEXTS)
+            return text if field.type == field.TYPE_STRING else text.encode("latin-1")
+        if field.type == field.TYPE_UINT64:
+            return draw.choice(_NUMBERS) | draw.choice((0, 0, 1, 0xFFFF)) << 48  # the upper bits select a snapshot
+        return True if field.type == field.TYPE_BOOL else draw.choice(_NUMBERS)
+
+    chosen = [field for field in message.fields if field.name in ("path", "new_path", "name") or draw.random() < 0.15]
+    return {field.name: [value(field), value(field)] if field.is_repeated else value(field) for field in chosen}
+
+
+async def test_random_requests_fail_cleanly_and_stay_inside(site: Site, meta: MetaCalls, budget: Budget) -> None:
+    await site.grant("team", path=b"team")
+    before = await meta.ReadDir("teammate", with_attributes=True)
+    async with meta_calls(site.client("team")) as team:
+        for draw in map(random.Random, budget.seeds()):
+            for method in api.DESCRIPTOR.services_by_name["Meta"].methods:
+                call = getattr(team, method.name)(**(fields := _random_fields(draw, method.input_type)))
+                code, trailers = await call.code(), await call.trailing_metadata()
+                assert code == grpc.StatusCode.OK or trailers.get("keelfs-reason") in _REFUSALS, (method.name, fields)
+    assert await meta.ReadDir("teammate", with_attributes=True) == before
+    assert await meta.names() == ["team", "teammate"]
+    assert not invariants.check(site.server.store)

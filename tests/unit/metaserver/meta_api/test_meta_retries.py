@@ -1,0 +1,132 @@
+"""Request IDs: every attempt gets the same outcome, whatever has happened in between."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from pathlib import Path
+
+import pytest
+
+from keelfs.core import keys, receipts
+from keelfs.core.cluster import moves
+from keelfs.protos import admin_pb2
+from tests.kit.servers.granted import Site
+from tests.kit.servers.meta_calls import MetaCalls, meta_calls, refused
+from tests.kit.servers.mirrored import equal, promote, sites
+from tests.kit.servers.raft_groups import groups
+from tests.kit.waiting import until
+from tests.unit.metaserver.fake_cluster import cluster
+from tests.unit.metaserver.leased_scene import mount
+
+
+async def test_every_change_keeps_its_outcome_after_its_path_is_gone(site: Site, meta: MetaCalls) -> None:
+    async def attempts() -> list[object]:
+        return [
+            await meta.MkDir("d", request_id="1"),
+            await meta.Create("d/f", request_id="2"),
+            await meta.Symlink("d/s", target="f", request_id="3"),
+            await meta.Link("d/f", new_path="d/g", request_id="4"),
+            await meta.SetAttr("d/f", mode="600", request_id="5"),
+            await meta.SetXattr("d/f", name="user.a", request_id="6"),
+            await meta.RemoveXattr("d/f", name="user.a", request_id="7"),
+            await meta.SetAcl("d/f", request_id="8"),
+            await meta.Unlink("d/f", request_id="9"),
+            await meta.MkDir("d/e", request_id="10"),
+            await meta.RmDir("d/e", request_id="11"),
+            await meta.Rename("d", new_path="moved", request_id="12"),
+        ]
+
+    first = await attempts()
+    site.admin.fail_over()
+    assert await attempts() == first
+    assert await meta.names() == ["moved"]
+
+
+async def test_a_failure_is_final_and_an_id_is_for_one_request(meta: MetaCalls) -> None:
+    first = await refused(meta.Create("d/f", request_id="1"), errno.ENOENT)
+    await meta.MkDir("d")
+    assert (await refused(meta.Create("d/f", request_id="1"), errno.ENOENT)).details() == first.details()
+    await refused(meta.Create("d/g", request_id="1"), errno.EINVAL, "request-id-reused")
+    await refused(meta.MkDir("d/f", request_id="1"), errno.EINVAL, "request-id-reused")
+    await refused(meta.Create("d/f", request_id="x" * 129), errno.EINVAL)
+    assert await meta.names("d") == []
+
+
+async def test_overlapping_attempts_take_effect_once(meta: MetaCalls) -> None:
+    file = (await meta.Create("a")).attributes.inode
+    await meta.Create("b")
+    answers = await asyncio.gather(*[meta.Rename("a", new_path="b", exchange=True, request_id="1") for _ in range(8)])
+    assert answers == answers[:1] * 8
+    assert await meta.inode("b") == file
+
+
+@pytest.mark.parametrize("was_logged", [False, True])
+async def test_a_change_with_an_unknown_outcome_is_retried_at_the_next_leader(tmp_path: Path, was_logged: bool) -> None:
+    async with cluster(tmp_path) as nodes, meta_calls(nodes["n1"]) as old, meta_calls(nodes["n2"]) as new:
+        await old.names()
+        nodes.log.quorum = False
+        call = old.MkDir("d", request_id="1")
+        await until(lambda: any(receipts.ticket(b"1", b"")[:16] in payload for _, payload, *_ in nodes.log.pending))
+        nodes.log.lead("n2", keep=was_logged)
+        nodes.log.heal()
+        await refused(call, errno.EAGAIN)
+        assert await new.names() == ["d"] * was_logged
+        assert (await new.MkDir("d", request_id="1")).attributes.inode == await new.inode("d")
+        assert len(nodes.digests) == 1
+
+
+async def test_a_retry_waits_until_no_mount_shows_the_old_state(site: Site, meta: MetaCalls) -> None:
+    await meta.MkDir("a")
+    directory = (await meta.MkDir("a/d")).attributes.inode
+    slow = await mount(site.admin, leases=False)
+    await slow.lookup(b"f", directory)
+    slow.frozen = True
+    site.server.leader_state.sessions.get(slow.attached.session).stream.lease_ends_s += 3600
+    first = meta.Create("a/d/f", request_id="1")
+    await slow.until(lambda: slow.notes)
+    [change] = site.server.leader_state.tables.acknowledgements._changes.values()  # noqa: SLF001
+    await meta.Rename("a", new_path="moved")  # so that the retry fails on its way, where nothing holds it back
+    retry = meta.Create("a/d/f", request_id="1")
+    await until(lambda: len(change.answers) == 2 or retry.done())
+    assert not retry.done()
+    slow.thaw()
+    assert await retry == await first
+
+
+async def test_the_leader_deletes_expired_receipts(site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch) -> None:
+    await meta.MkDir("d", request_id="1")
+    assert any(site.server.store.scan(keys.RECEIPT))
+    monkeypatch.setattr(receipts, "GENERATION_NS", 0)
+    site.server.leader_state.background.sweeper.allow()
+    await until(lambda: not any(site.server.store.scan(keys.RECEIPT)))
+    await refused(meta.MkDir("d", request_id="1"), errno.EEXIST)
+
+
+@pytest.mark.full
+async def test_a_mirror_passes_changes_on_and_keeps_their_receipts_when_it_is_promoted(tmp_path: Path) -> None:
+    async with sites(tmp_path, "far") as (source, mirror), meta_calls(source) as home, meta_calls(mirror) as far:
+        made = await far.MkDir("d", request_id="1")
+        assert [session.is_stateless for session in source.server.leader_state.sessions] == [True]
+        assert await far.names() == ["d"]
+        assert await far.MkDir("d", request_id="1") == await home.MkDir("d", request_id="1") == made
+        await equal(source, mirror)
+        await source.server.stop()
+        await until(lambda: not mirror.server.leader_state.tables.forwarded)
+        await refused(far.MkDir("e", request_id="2"), errno.EAGAIN, "source-away")
+        assert await far.names() == ["d"]
+        await promote(mirror, force=True)
+        assert await far.MkDir("d", request_id="1") == made
+        await far.MkDir("e", request_id="2")
+
+
+@pytest.mark.full
+async def test_receipts_move_with_their_volume(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as both, meta_calls(both.sites[1].admin) as meta:
+        volume = await both.create("vol", 1)
+        made = await meta.MkDir("d", request_id="1")
+        async with both.sites[1].admin.admin_stub() as stub:
+            await stub.MoveVolume(admin_pb2.MoveVolumeRequest(volume="vol", group=2))
+        await until(lambda: not any(both.sites[1].server.store.scan(keys.RECEIPT)))
+        await until(lambda: not moves.is_frozen(both.sites[2].server.store, volume.id))
+        assert await meta.MkDir("d", request_id="1") == made
