@@ -54,6 +54,14 @@ def _public(handler: _Handler) -> _Handler:
     return answering(answer)
 
 
+def _require_only_session(call: Call, volume: str, session: CallSession) -> None:
+    """Refuse a token that has sessions at several directories. Each has its own receipts, so a retry would miss its receipt
+    if the inode had moved from one to another."""
+    if not all(session.grant.covers(volume, grant.path) for grant in call.grants):
+        why = "this token spans several grants, so it cannot combine request_id with an inode"
+        raise FsError(errno.EINVAL, f"{why}; use paths, or a token for one grant's directory")
+
+
 async def _settle(session: CallSession, ticket: bytes, failure: FsError) -> Attr:
     """Return or raise the outcome that all attempts of a change share. This one may have failed because another succeeded."""
     settle = pb.Settle(ticket=ticket, errno=failure.errno, detail=failure.detail[: wire.DETAIL_CHARS_MAX])
@@ -198,6 +206,8 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
         """Make a change, whose inodes are at `locations`. Returns the attributes of its file."""
         cred, change.ticket = arguments.cred(request), arguments.ticket(request)
         session = await self._session(call, request.volume, locations.values())
+        if change.ticket and call.caller.limit is not None and any(location.inode for location in locations.values()):
+            _require_only_session(call, request.volume, session)
         try:
             attr = await User(session, cred).change(change, locations)
         except FsError as failure:

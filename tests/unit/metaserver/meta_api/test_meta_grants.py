@@ -60,6 +60,17 @@ async def test_a_renewed_token_keeps_its_request_ids(site: Site) -> None:
         await sibling.MkDir("teammate/d", request_id="1")
 
 
+async def test_a_token_that_spans_two_grants_cannot_combine_request_ids_with_inodes(site: Site) -> None:
+    await site.grant("team", path=b"team")
+    await site.grant("team", volume="other")
+    async with meta_calls(site.client("team"), signed(site.certs, limit=LIMIT | {"path": ""})) as token:
+        inode = await token.inode("team/f")
+        await token.SetAttr(inode=inode, request_id="1")
+        await site.grant("team", path=b"teammate")
+        await refused(token.SetAttr(inode=inode, request_id="2"), errno.EINVAL)
+        await token.SetAttr("team/f", request_id="2")
+
+
 async def test_reads_and_changes_act_as_the_grants_users(site: Site, meta: MetaCalls) -> None:
     await site.grant("team", path=b"team", users=(1000, 1001), groups=(100,))
     await meta.MkDir("team/private", mode="770", caller={"uid": 1001, "gid": 7})
