@@ -43,7 +43,7 @@ def attributes(attr: Attr) -> api.Attributes:
     fields = attr.fields
     return api.Attributes(
         inode=fields.ino,
-        type=_FILE_TYPES.get(stat.S_IFMT(fields.mode)),
+        type=_FILE_TYPES.get(stat.S_IFMT(fields.mode), api.FILE_TYPE_UNSPECIFIED),
         mode=f"{stat.S_IMODE(fields.mode):04o}",
         uid=fields.uid,
         gid=fields.gid,
@@ -63,7 +63,7 @@ def directory_entry(entry: pb.DirEntry) -> api.DirectoryEntry:
     return api.DirectoryEntry(
         **text_names.fields("name", entry.name),
         inode=entry.ino,
-        type=_FILE_TYPES.get(entry.type << 12),
+        type=_FILE_TYPES.get(entry.type << 12, api.FILE_TYPE_UNSPECIFIED),
         attributes=attributes(Attr(entry.attr)) if entry.attr else None,
     )
 
