@@ -159,9 +159,9 @@ class FirstHead(RequestHeads):
 
     def refusal(self, code: int, error: AdminError) -> bytes:
         """The frames that fail the first call with a gRPC status, and send later calls to a new connection."""
-        head = {":status": 200, "content-type": "application/grpc", "grpc-status": code}
+        head: dict[bytes | str, bytes | str] = {":status": "200", "content-type": "application/grpc", "grpc-status": str(code)}
         head |= {"grpc-message": quote(str(error)[:1000], errors="replace")}
-        head |= {"keelfs-errno": error.errno, "keelfs-reason": error.reason}
+        head |= {"keelfs-errno": str(error.errno), "keelfs-reason": error.reason}
         trailers = _frame(_HEADERS, _END_HEADERS | _END_STREAM, self._stream, Encoder().encode(head, huffman=False))
         return SETTINGS + _frame(_GOAWAY, 0, bytes(4), self._stream + bytes(4)) + trailers
 

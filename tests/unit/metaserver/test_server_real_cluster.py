@@ -71,11 +71,12 @@ async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
         make_client(tmp_path / "other", "admin")
         ca = (tmp_path / "certs" / "ca.crt").read_bytes()
         stranger = [(tmp_path / "other" / name).read_bytes() for name in ("admin.key", "admin.crt")]
-        for credentials in (None, grpc.ssl_channel_credentials(ca), grpc.ssl_channel_credentials(ca, *stranger)):
+        anonymous = grpc.ssl_channel_credentials(ca)
+        for credentials in (None, anonymous, grpc.ssl_channel_credentials(ca, *stranger)):
             async with channel(node.admin, credentials) as opened:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await admin_pb2_grpc.AdminStub(opened).Status(admin_pb2.StatusRequest(), timeout=10)
-                assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+                assert caught.value.code().name == ("UNAUTHENTICATED" if credentials is anonymous else "UNAVAILABLE")
         context = ssl.create_default_context(cafile=str(tmp_path / "certs" / "ca.crt"))
         peer = Peer(node.listen, context)  # the handshake succeeds, because a token may follow
         with pytest.raises(Disconnected, match="neither a KeelFS certificate nor a token"):
