@@ -65,10 +65,7 @@ def _require_only_session(call: Call, volume: str, session: CallSession) -> None
 async def _settle(session: CallSession, ticket: bytes, failure: FsError) -> Attr:
     """Return or raise the outcome that all attempts of a change share. This one may have failed because another succeeded."""
     settle = pb.Settle(ticket=ticket, errno=failure.errno, detail=failure.detail[: wire.DETAIL_CHARS_MAX])
-    outcome = await session.ask(pb.Request(settle=settle))
-    if not outcome.attr:
-        raise FsError(outcome.count, outcome.detail)
-    return Attr(outcome.attr)
+    return Attr((await session.ask(pb.Request(settle=settle))).attr)
 
 
 class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):

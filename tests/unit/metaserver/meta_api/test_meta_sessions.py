@@ -13,7 +13,7 @@ from keelfs.core.entry import INODE_IDS
 from keelfs.metaserver.lease import table
 from keelfs.metaserver.meta_api import sessions
 from keelfs.protocol.client_stream import Disconnected
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, recalls
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site
 from tests.kit.servers.meta_calls import MetaCalls, meta_calls, refused
@@ -82,13 +82,13 @@ async def test_calls_keep_neither_a_mount_out_nor_a_volume_in_use(site: Site) ->
 async def test_a_leaseholders_unsent_file_is_found(tmp_path: Path, by_inode: bool) -> None:
     async with scene(tmp_path) as leased, meta_calls(leased.harness) as meta:
         holder = leased.mine
-        ino = (await holder.change(allocate_ids=pb.AllocateIds(kind=INODE_IDS, count=1))).first
+        ino = (await holder.change(allocate_ids=pb.AllocateIds(kind=INODE_IDS, count=1))).first_id
         holder.frozen = True
         call = meta.GetAttr(inode=ino) if by_inode else meta.GetAttr("leased/unsent")
         await holder.until(lambda: holder.recalled)
         await holder.change(at_ns=1, mknod=pb.MkNod(parent=leased.leased, name=b"unsent", mode=0o100644, ino=ino))
         holder.thaw()
-        await holder.send(pb.ClientFrame(returned=holder.recalled))
+        await holder.send(recalls.reply(holder.recalled))
         assert (await call).attributes.inode == ino
 
 
