@@ -78,7 +78,7 @@ class CallSession:
             request.seq = self._seqs[request.id] = self._last_seq
         answer = self._answers[request.id] = self._loop.create_future()
         self._send(request.SerializeToString())
-        response = await answer
+        response: pb.Response = await answer
         if response.errno:
             raise FsError(response.errno, response.detail)
         return response
