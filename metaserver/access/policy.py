@@ -12,7 +12,6 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -82,14 +81,6 @@ class Policy:
             with contextlib.suppress(Denied):
                 return verify(text, self.trust.authorities(), address, later_s)
         return verify(text, self.trust.authorities(), address, now_s)
-
-    def bearer(self, connected: RemoteCaller, token: str, volume: str) -> RemoteCaller:
-        """The caller that shows a token for a volume, or for the token's own if that is empty. Raises Denied."""
-        if connected.insecure:
-            raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
-        from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
-
-        return self.verified(partial(tokens.verify, volume=volume), token, connected.address)
 
     def grants_of_name(self, name: str) -> list[Grant]:
         """The grants of a name that have not expired."""

@@ -38,7 +38,7 @@ from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
 from keelfs.core.errors import FsError
 from keelfs.core.naming import require_volume_name
 from keelfs.metaserver.access.caller import RemoteCaller, Token
-from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.access.policy import Denied, DeniedToken, Policy
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 from keelfs.tls import verified
 from keelfs.tls.certificates import Principal, alternative_names, principals
@@ -132,6 +132,13 @@ def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float,
         token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, token=token, token_id=token.id
     )
     return _verified(_MOUNT, bearer, token.starts_s, token.chain, authorities, now_s)
+
+
+def bearer_of(policy: Policy, connected: RemoteCaller, text: str, volume: str) -> RemoteCaller:
+    """The caller that shows a token for a volume, or for the token's own if that is empty. Raises Denied."""
+    if connected.insecure:
+        raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
+    return policy.verified(functools.partial(verify, volume=volume), text, connected.address)
 
 
 def verify_login(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> RemoteCaller:

@@ -172,8 +172,10 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         if scheme.lower() != "bearer":
             raise Unauthenticated('a call needs a client certificate, or the metadata "authorization: Bearer TOKEN"', caller)
         self.require_ready()
+        from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
+
         try:
-            return replace(self._policy.bearer(caller, token.strip(), volume), relay=caller.relay)
+            return replace(tokens.bearer_of(self._policy, caller, token.strip(), volume), relay=caller.relay)
         except Denied as refusal:
             raise Unauthenticated(str(refusal), refusal.bearer if isinstance(refusal, DeniedToken) else caller) from refusal
 

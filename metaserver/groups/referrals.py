@@ -65,7 +65,9 @@ def for_attach(resources: ServerResources, raw: bytes, caller: RemoteCaller) -> 
         attach, policy = wire.decode_frame(raw).attach, resources.policy
         if home := other_home(resources, attach.volume):
             if attach.token and not caller.insecure:
-                caller = policy.bearer(caller, attach.token, attach.volume)
+                from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
+
+                caller = tokens.bearer_of(policy, caller, attach.token, attach.volume)
             if may_know(policy.grants(caller), attach.volume) and (not caller.limit or may_know([caller.limit], attach.volume)):
                 return for_stream(resources, home)
     return None

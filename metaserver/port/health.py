@@ -34,7 +34,7 @@ def can_vote(status: ReplicatorStatus) -> bool:
     return is_close(status) and status.role in ("leader", "follower")
 
 
-class _Answers(health.aio.HealthServicer):
+class _Answers(health.aio.HealthServicer):  # type: ignore[misc]
     """The library's Watch writes under a lock that `set` needs. So one client that does not read would freeze the answers."""
 
     def __init__(self) -> None:

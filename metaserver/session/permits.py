@@ -85,7 +85,9 @@ class Permits:
         if attach.token:
             if attach.relayed:
                 raise Denied("a token does not allow relaying; a mirror needs a certificate")
-            return self.policy.bearer(connected, attach.token, attach.volume)
+            from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
+
+            return tokens.bearer_of(self.policy, connected, attach.token, attach.volume)
         if not attach.relayed or connected.insecure:
             return connected
         self.policy.mirror_mode(connected)
