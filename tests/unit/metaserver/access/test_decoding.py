@@ -211,6 +211,7 @@ UNCOUNTED = {
     "metaserver/serving/held_answers.py": 1,
     "metaserver/admin/dumps.py": 1,
     "metaserver/admin/scan_admin.py": 1,
+    "metaserver/meta_api/sessions.py": 2,
     "metaserver/scans/__main__.py": 1,
     "metaserver/serving/listing_pages.py": 1,
     # answers of the leader, or of the cluster that a mirror follows
