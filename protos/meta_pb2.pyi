@@ -929,6 +929,8 @@ class Request(_message.Message):
     DELETE_SNAPSHOT_FIELD_NUMBER: _builtins.int
     HOLD_SNAPSHOT_FIELD_NUMBER: _builtins.int
     SCHEDULE_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    SETTLE_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Chosen by the client, and unique among the stream's unanswered requests."""
     seq: _builtins.int
@@ -947,6 +949,8 @@ class Request(_message.Message):
     """Set by the leader for the log: other mounts may have used the files since the client applied the change."""
     at_once: _builtins.bool
     """The read must not wait for acknowledgements, because those of its own mount may depend on it."""
+    ticket: _builtins.bytes
+    """Identifies a change across stateless sessions, in 32 bytes. If it has an outcome already, it fails with EALREADY."""
     @_builtins.property
     def expected_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The inodes to which the change's existing names referred."""
@@ -1223,6 +1227,10 @@ class Request(_message.Message):
     def schedule_snapshots(self) -> Global___ScheduleSnapshots:
         """Replaces a directory's snapshot schedule."""
 
+    @_builtins.property
+    def settle(self) -> Global___Settle:
+        """Gets the outcome that all attempts of a change share."""
+
     def __init__(
         self,
         *,
@@ -1303,12 +1311,14 @@ class Request(_message.Message):
         delete_snapshot: Global___DeleteSnapshot | None = ...,
         hold_snapshot: Global___HoldSnapshot | None = ...,
         schedule_snapshots: Global___ScheduleSnapshots | None = ...,
+        settle: Global___Settle | None = ...,
+        ticket: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "expected_inodes", b"expected_inodes", "expected_values", b"expected_values", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "expected_inodes", b"expected_inodes", "expected_values", b"expected_values", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "settle", b"settle", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "ticket", b"ticket", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease", "report_owner", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease", "report_owner", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "settle"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -4224,6 +4234,38 @@ class ScheduleSnapshots(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScheduleSnapshots: _TypeAlias = ScheduleSnapshots  # noqa: Y015
+
+@_typing.final
+class Settle(_message.Message):
+    """Follows a failed attempt of a change with a ticket (keelfs/core/receipts.py). If the change has no outcome yet, this failure
+    becomes its outcome. Returns the outcome: `attr`, or an error. ENOTUNIQ means that the request ID belongs to another change.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TICKET_FIELD_NUMBER: _builtins.int
+    ERRNO_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    ticket: _builtins.bytes
+    """The Request.ticket of the change."""
+    errno: _builtins.int
+    """The errno with which the attempt has failed."""
+    detail: _builtins.str
+    """Its explanation, of at most 256 characters."""
+    def __init__(
+        self,
+        *,
+        ticket: _builtins.bytes = ...,
+        errno: _builtins.int = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "errno", b"errno", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Settle: _TypeAlias = Settle  # noqa: Y015
 
 @_typing.final
 class Response(_message.Message):
