@@ -7,8 +7,8 @@ LIBRARIES := .venv-ecosystem
 DLIO   := .venv-dlio
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
 IMAGE  ?= localhost/keelfs:$(VERSION)
-COMPILE := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock' pyproject.toml
-PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
+LOCK   := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock'
+COMPILE := $(LOCK) pyproject.toml
 
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
@@ -187,7 +187,8 @@ jepsen-long: setup-dev ## every workload under every nemesis: hours
 	$(BIN)/python -m jepsen matrix long
 
 protos: setup-dev ## regenerate the checked-in protobuf code
-	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I. --python_out=. --grpc_python_out=. --mypy_out=quiet:. --mypy_grpc_out=quiet:. $(PROTOS)
+	.ci/protos code .
+	.ci/protos stubs .
 
 protos-check: setup-dev ## the checked-in protobuf code is what the .proto files give
 	.ci/protos-check
@@ -197,6 +198,7 @@ lock: setup-dev  ## pin the dependencies anew
 	$(COMPILE) --group build --extra dev -c requirements.lock -o requirements-dev.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements-dev.lock -o requirements-image.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements-dev.lock -o requirements-deb.lock
+	$(LOCK) --group protoc --no-deps --python-version 3.11 -o requirements-protoc.lock
 
 clean:           ## remove what setup and tests made
 	rm -rf $(VENV) $(LIBRARIES) $(DLIO) .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -22,6 +22,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from keelfs.base.printable import plain
+from keelfs.base.proto_fields import is_repeated
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _SECONDS_IN_400_YEARS = 146097 * 86400
@@ -90,7 +91,7 @@ def fields_of(message: Any, *left_out: str) -> dict[str, Any]:
         value = getattr(message, field.name)
         if isinstance(value, Mapping):
             value = dict(value)
-        elif field.is_repeated:
+        elif is_repeated(field):
             value = [fields_of(one, *left_out) if field.message_type else one for one in value]
         elif field.message_type:
             value = fields_of(value, *left_out)

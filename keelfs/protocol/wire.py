@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FormatError
+from keelfs.base.proto_fields import is_repeated
 from keelfs.core import entry as ops
 from keelfs.core import operations
 from keelfs.core.cluster import formats
@@ -364,7 +365,7 @@ def _change(kind: str) -> ChangeDecoder:
     """Build the decoder for a kind of change. Raises TypeError if nothing would bound its size in the log."""
     message, limits = _MESSAGES[kind], []
     for field in message.fields:
-        if field.is_repeated or field.type in (field.TYPE_BYTES, field.TYPE_STRING):
+        if is_repeated(field) or field.type in (field.TYPE_BYTES, field.TYPE_STRING):
             if (limit := _LIMITS.get(f"{message.name}.{field.name}") or _LIMITS.get(field.name)) is None:
                 raise TypeError(f"{message.name}.{field.name} needs a row in _LIMITS")
             limits.append((field.name, *limit))

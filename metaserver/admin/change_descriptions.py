@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError, Message
 
 from keelfs.base.paced import paced
+from keelfs.base.proto_fields import is_repeated
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import components
 from keelfs.core.declaration import Does
@@ -272,7 +273,7 @@ def _details(op: Message) -> dict[str, Any]:
     for field, value in op.ListFields():
         if field.name in _HIDDEN and not (field.name == "name" and not about_name):
             continue
-        if field.is_repeated:
+        if is_repeated(field):
             found[field.name] = len(value)
         elif isinstance(value, bytes):
             found[field.name] = value[:_DETAIL_MAX].decode("utf-8", "backslashreplace")

@@ -13,7 +13,7 @@ import contextlib
 import ctypes
 import functools
 import gc
-import importlib
+import importlib.util
 import marshal
 import os
 import pkgutil
@@ -54,7 +54,7 @@ _ON_DEMAND: Final = (
         "grpc._channel",
         "rich.status",
         "structlog.stdlib",
-        "typer._click.decorators",
+        "typer._click.decorators" if importlib.util.find_spec("typer._click") else "click.decorators",
     ),
 )
 

@@ -22,6 +22,7 @@ from google.protobuf.message_factory import GetMessageClass
 from hypothesis import given
 from hypothesis import strategies as st
 
+from keelfs.base.proto_fields import is_repeated
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import STEPS_MAX
 from keelfs.core.ops import repack, repair
@@ -146,7 +147,7 @@ def costly(one: Any, count: int) -> bytes:
         return (field(one.number, b"") + rival) * count
     if one.type in (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_STRING):
         return (field(one.number, b"x") + UNKNOWN) * count
-    return field(one.number, bytes(16 * count)) if one.is_repeated else b""
+    return field(one.number, bytes(16 * count)) if is_repeated(one) else b""
 
 
 @pytest.mark.full
@@ -154,7 +155,7 @@ def test_no_field_of_any_message_costs_more_than_is_assumed() -> None:
     tried = 0
     for kind in map(GetMessageClass, message_types()):
         for one in kind.DESCRIPTOR.fields:
-            if raw := costly(one, 1025) if one.is_repeated or one.containing_oneof else b"":
+            if raw := costly(one, 1025) if is_repeated(one) or one.containing_oneof else b"":
                 before, message = allocated(), kind.FromString(raw)
                 spent, fields = allocated() - before, decoding.check(kind, raw)
                 assert spent <= fields * decoding.FIELD_BYTES + 2 * len(raw) + (64 << 10), one.full_name
@@ -166,7 +167,7 @@ def test_no_field_of_any_message_costs_more_than_is_assumed() -> None:
 def full(kind: Any, **fields: Any) -> Any:
     """A message in which every single number and string is set."""
     values = {FieldDescriptor.CPPTYPE_BOOL: True, FieldDescriptor.CPPTYPE_STRING: b"x" * 100}
-    plain = [one for one in kind.DESCRIPTOR.fields if one.message_type is None and not one.is_repeated]
+    plain = [one for one in kind.DESCRIPTOR.fields if one.message_type is None and not is_repeated(one)]
     return kind(**{one.name: values.get(one.cpp_type, 2**31 - 1) for one in plain} | fields)
 
 
