@@ -45,7 +45,7 @@ OnlyOption = Annotated[
 
 VolumeOption = Annotated[
     list[str] | None,
-    typer.Option("--volume", metavar="VOLUME", help="Mirror only this volume. May be repeated."),
+    typer.Option("--volume", metavar="VOLUME", help="Mirror only this volume (experimental). May be repeated."),
 ]
 
 

@@ -50,7 +50,7 @@ def set_policy(
         typer.Argument(
             metavar="RULE...",
             help="remove or move=CLASS, with the conditions unused=, unmodified=, keep=, name=, larger=, smaller=, user= and "
-            "group=; write=CLASS; or exempt. For example: remove unused=30d",
+            "group=; write=CLASS; or exempt. move= and write= are experimental. For example: remove unused=30d",
         ),
     ],
     yes: _YesOption = False,
@@ -125,7 +125,7 @@ def run_policies(target: _PathArgument, admin_at: AdminOption = "", as_json: Jso
 def expiring(
     target: _PathArgument = ".",
     within: Annotated[str, typer.Option(metavar="DURATION", help="How far to look ahead.")] = "7d",
-    user: Annotated[str, typer.Option(metavar="USER", help="Only the files of this user.", show_default="all")] = "",
+    user: Annotated[str, typer.Option(help="Only the files of this user.", show_default="all")] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:

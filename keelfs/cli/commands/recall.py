@@ -27,7 +27,7 @@ def recall(
     wait: Annotated[bool, typer.Option(help="Wait until all data is back, which takes hours for an archive.")] = True,
     admin_at: AdminOption = "",
 ) -> None:
-    """Bring a file or a tree back to the default storage class.
+    """Bring a file or a tree back to the default storage class (experimental).
 
     The servers continue if you interrupt the command. Repeat it to wait again.
     """

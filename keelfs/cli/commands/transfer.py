@@ -52,6 +52,7 @@ def import_objects(
     """Turn the objects below a prefix into files: in place where that is safe, else by copying.
 
     The objects are never changed or deleted. After an interruption, the same command continues.
+    Imports in place are experimental, and happen only after `keelfs volume set --add-source`.
     """
     options = TransferOptions(
         bucket,

@@ -207,7 +207,7 @@ _AddSourceOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="URL",
-        help="Let `import` use the objects below this prefix of a bucket in place. Repeatable.",
+        help="Let `import` use the objects below this prefix of a bucket in place (experimental). Repeatable.",
         rich_help_panel="Import in place",
     ),
 ]
@@ -350,7 +350,10 @@ def move_volume(
     ] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Move a volume to another Raft group while it is in use. The servers go on if you interrupt the command."""
+    """Move a volume to another Raft group while it is in use (experimental).
+
+    The servers go on if you interrupt the command.
+    """
     from keelfs.admin.volume import relocation
 
     if bool(group) == abort:

@@ -114,7 +114,7 @@ def _row(one: dict[str, Any]) -> tuple[object, ...]:
 
 
 def drain(group: GroupArgument, server: ServerArgument = "", admin_at: AdminOption = "") -> None:
-    """Move all volumes of a Raft group to the others, and give it no new ones. May be repeated."""
+    """Move all volumes of a Raft group to the others, and give it no new ones (experimental). May be repeated."""
     from keelfs.admin.node import groups
 
     with asked(server, admin_at) as client:
