@@ -23,6 +23,7 @@ from keelfs.cli import metavars
 _T = TypeVar("_T")
 _WHOLE_SENTENCE: Final = 1000
 _TYPE: Final = re.compile(r"<[^|>]+>")  # such as <int range>, but not the choices <a|b>
+_OLD_TYPE: Final = re.compile(r"(?<= )[A-Z_][A-Z_ ]*$")  # before typer 0.27: INTEGER RANGE
 
 #: Typer sees one placeholder, which `Command` replaces with an option for each field.
 Group = Annotated[_T, typer.Option(parser=str, hidden=True)]
@@ -102,8 +103,15 @@ class Command(TyperCommand):
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         return ["[OPTIONS]", *metavars.usage(self)]
 
+    def format_arguments(self, ctx: Any, formatter: Any) -> None:
+        """Write nothing, because `format_options` lists the arguments. Older releases of typer use click, which calls this."""
+
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        shown = [(one, (_term(one, row[0]), row[1])) for one in self.get_params(ctx) if (row := one.get_help_record(ctx))]
+        shown = [
+            (one, (_term(one, row[0]), row[1].replace("\\[", "[")))  # older releases of typer escape brackets even without rich
+            for one in self.get_params(ctx)
+            if (row := one.get_help_record(ctx))
+        ]
         _write_sections(formatter, ((heading_of(one), row) for one, row in shown), first=("Arguments", "Options"))
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
@@ -137,13 +145,16 @@ class CommandList(TyperGroup):
 
 def heading_of(parameter: Any) -> str:
     """Where `--help` lists an argument or an option."""
-    return parameter.rich_help_panel or ("Arguments" if parameter.param_type_name == "argument" else "Options")
+    panel = getattr(parameter, "rich_help_panel", None)  # in older releases of typer, `--help` is click's own option
+    return panel or ("Arguments" if parameter.param_type_name == "argument" else "Options")
 
 
 def _term(parameter: Any, typers: str) -> str:
     """The left column of `--help`, given typer's."""
     if parameter.param_type_name == "argument":
         return metavars.of_argument(parameter)
+    if parameter.metavar is None:
+        typers = _OLD_TYPE.sub("<type>", typers)
     return _TYPE.sub(metavars.of_option(parameter), typers)
 
 

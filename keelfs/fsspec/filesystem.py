@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, cast
 
+from fsspec import __version__ as fsspec_version
 from fsspec.asyn import AsyncFileSystem, get_loop
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.utils import isfilelike, stringify_path
@@ -56,6 +57,7 @@ _MISSING: Final = (FileNotFoundError, NotADirectoryError)
 _SIMILAR: Final = 0.85  # an unknown option that is this close to one of ours is a typing error
 #: Options of other file systems. If they were ignored, the program would run with other rights than it has asked for.
 _CREDENTIALS: Final = ("token", "key", "secret")
+_BLOCKCACHE_OMITS_SIZE: Final = tuple(map(int, fsspec_version.split(".")[:2])) < (2025, 5)
 
 
 class _Move(NamedTuple):
@@ -287,8 +289,8 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **options: Any) -> IO[bytes]:
         if mode == "rb":
             reader = runner().call(partial(self._open_reader, path))
-            if options.get("cache_type") == "none" and "size" in options:  # as `blockcache::` asks
-                return BlockReader(reader, options.get("block_size"), options["size"])
+            if options.get("cache_type") == "none" and ("size" in options or _BLOCKCACHE_OMITS_SIZE):  # as `blockcache::` asks
+                return BlockReader(reader, options.get("block_size"), options.get("size"))
             return reader
         if autocommit:
             file = layered(RawFile(runner().call(partial(self.open_async, path, mode)), mode), mode, -1, None, None, None)

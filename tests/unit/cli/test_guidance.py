@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import sys
 from collections.abc import Callable
@@ -135,3 +136,11 @@ def test_a_node_in_the_units_directory_is_started_by_systemd(run: Run, monkeypat
 )
 def test_a_number_of_days_is_not_taken_for_seconds(run: Run, words: str) -> None:
     assert "7 would be seconds; add a unit" in run(f"{words} 7")[1]
+
+
+@pytest.mark.full
+def test_every_command_shows_its_help(run: Run) -> None:
+    for name in COMMANDS:
+        code, output = run(f"{name.removeprefix('keelfs ')} --help")
+        assert (code, "Examples:" in output) == (0, True), output
+        assert not re.search(r"--[A-Z]|INTEGER|<int|\\\[|Positional", output), output  # as older releases of typer would print
