@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import command, confirm, counted, emit_json, emit_table, fail, say, size_text, time_text
+from keelfs.base.console import command, confirm, emit_json, emit_table, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import silent
 from keelfs.base.terminal import byte_progress
+from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import NO_NODE, NodeAccess, NodeAddresses, settings_given
 from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument
@@ -309,6 +310,8 @@ def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: i
     say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC: {what}, no snapshots")
     if done.is_filtered:
         say("an earlier backup has no trash, and no directories that were marked with `chattr +d`")
+    for line in done.loaded.warnings:
+        say(f"warning: {line}")
     tell_detached(done.loaded.detached)
     warn_of_old_access()
     say(f"mount it with: {command('mount', url)} MOUNTPOINT")

@@ -17,9 +17,10 @@ from keelfs.admin.node.health import HealthVerdict, judge, summary
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin_client import admin
-from keelfs.base.console import counted, emit_fields, emit_json, emit_table, fields_of, say, show, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.commands import quota
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.config.target import server_admin_addresses
@@ -248,7 +249,8 @@ def _tell_format(nodes: Sequence[NodeView]) -> None:
 
 
 def _show_health(view: ClusterView, verdict: HealthVerdict) -> None:
-    show(f"{verdict.level.value}: {_summary(view, verdict)}")
+    is_mirror = view.status_of(view.leader).evidence.mirror.mirrors
+    show(f"{verdict.level.value}: {_summary(view, verdict)}{'; this cluster is a mirror' if is_mirror else ''}")
     for problem in verdict.problems:
         show(f"- {problem}")
     for warning in verdict.warnings:

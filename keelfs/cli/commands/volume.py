@@ -13,21 +13,12 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin_client import AdminClient, admin, asked
-from keelfs.base.console import (
-    command,
-    confirm,
-    counted,
-    emit_fields,
-    emit_json,
-    emit_table,
-    say,
-    size_text,
-    time_text,
-)
+from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_large_size, parse_size
+from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
     AdminOption,
@@ -416,14 +407,32 @@ def destroy_volume(
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
             confirm(f"Destroy volume {name} with {inodes} inodes and {size_text(size)}?")
         foreign = _foreign(client, volume)
-        reply = client.destroy_volume(name, force=force)
+        if foreign or volume.loading:  # a repeated command would not know that the load was unfinished
+            reply = client.destroy_volume(name, force=force)
+            removed = _remove_objects(volume, foreign)
+        else:  # the record goes last, so that an interrupted command can be repeated
+            client.destroy_volume(name, force=force, begin_only=True)
+            try:
+                removed = _remove_objects(volume, None)
+            except ClientError:  # a store that never allows deletions must not keep the volume forever
+                client.destroy_volume(name, force=False)
+                raise
+            reply = client.destroy_volume(name, force=False)
+    if as_json:
+        emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
+    else:
+        say(f"volume {name} is destroyed: {counted(reply.inodes, 'inode', 'inodes')}, {counted(removed, 'object', 'objects')}")
+
+
+def _remove_objects(volume: admin_pb2.Volume, foreign: ClientError | None) -> int:
+    """Delete the objects of a destroyed volume, say which ones stay, and return the number deleted. Raises ClientError."""
     from keelfs.objects import sharing
     from keelfs.objects.object_store import ObjectStoreError, store_errors
     from keelfs.objects.purge import purge_volume
     from keelfs.objects.stores import open_store
 
     settings = VolumeSettings.parse(volume.settings_json)
-    objects, removed = settings.objects(name), 0
+    objects, removed = settings.objects(volume.name), 0
     if volume.loading:  # it has adopted nothing yet, and the dump may be loaded again
         objects = replace(objects, origins={number: one._replace(owned=False) for number, one in objects.origins.items()})
     if isinstance(foreign, ObjectStoreError):
@@ -443,7 +452,4 @@ def destroy_volume(
                 f"the original's objects below {prefix}/ stay; `keelfs gc URL --delete` on the original frees those that only "
                 "this copy kept. If the original is destroyed too, see docs/operations/dumps.md"
             )
-    if as_json:
-        emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
-    else:
-        say(f"volume {name} is destroyed: {counted(reply.inodes, 'inode', 'inodes')}, {counted(removed, 'object', 'objects')}")
+    return removed

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import shutil
 import socket
+import threading
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,9 +27,10 @@ from keelfs.objects.block import BlockId
 from keelfs.objects.garbage import Needed, ObjectKind, SliceSet
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectArchived, ObjectInfo, ObjectStoreError
+from keelfs.objects.object_store import ObjectArchived, ObjectInfo, ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
+from tests.kit.waiting import DEADLINE_S, wait_for
 
 BLOCK = 64 << 10
 
@@ -615,3 +620,109 @@ def test_archived_blocks_delay_nothing_and_are_copied_after_their_recall(mirror:
     worker.look_again(lambda: nullcontext(mirror))
     worker.catch_up()
     assert (mirror.kept(), mirror.reports[-1].incomplete, mirror.reports[-1].trouble) == ([1, 2], [], "")
+
+
+@pytest.mark.parametrize("trouble", ["503", "have disappeared", "does not answer"])
+def test_an_idle_mirror_probes_its_store(mirror: Mirror, monkeypatch: pytest.MonkeyPatch, trouble: str) -> None:
+    mended, get = threading.Event(), LocalDir.get
+
+    def faulty_get(store: LocalDir, key: str) -> bytes:
+        if mended.wait(2 * DEADLINE_S if trouble == "does not answer" else 0):
+            return get(store, key)
+        raise ObjectStoreError("503", transient=True) if trouble == "503" else ObjectMissing(key)
+
+    monkeypatch.setattr(mirror_copying, "PROBE_S", 0.02)
+    monkeypatch.setattr(mirror_copying, "_POLL_S", 0.005)
+    with ThreadPoolExecutor(1) as threads:
+        following = threads.submit(mirror.worker(patient=True).follow, lambda: nullcontext(mirror))
+        try:
+            wait_for(lambda: any(report.data_index for report in mirror.reports), "the first scan")
+            monkeypatch.setattr(LocalDir, "get", faulty_get)
+            wait_for(lambda: trouble in mirror.reports[-1].trouble, "the fault")
+            mended.set()
+            wait_for(lambda: not mirror.reports[-1].trouble, "its end")
+        finally:
+            mended.set()
+            mirror.store = ""
+    assert isinstance(following.exception(), Replacement)
+
+
+def follow_through(mirror: Mirror, *events: Callable[[], object]) -> None:
+    """Let a copier follow the mirror. Each event happens between two polls, and each poll starts a probe."""
+    pending, clock = list(events), Mock(return_value=0.0)
+
+    def sleep(_: float) -> None:
+        for thread in threading.enumerate():
+            if thread.name == "probe":
+                thread.join(DEADLINE_S)
+        clock.return_value += mirror_copying.PROBE_S
+        if not pending:
+            raise Replacement("the test is over")
+        pending.pop(0)()
+
+    with pytest.raises(Replacement):
+        mirror.worker(clock=clock, sleep=sleep).follow(Mock())
+
+
+IDLE = [lambda: None] * 6
+
+
+@pytest.mark.parametrize("history", ["old data", "new data", "the oldest file is removed"])
+def test_a_volume_that_vanishes_from_the_own_store_is_reported_and_copied_again(
+    mirror: Mirror, tmp_path: Path, history: str
+) -> None:
+    def write() -> None:
+        mirror.write(1, 2 * BLOCK + 1)
+        mirror.write(2, 7)
+
+    def lose() -> None:
+        shutil.rmtree(tmp_path / "own/v")
+        mirror.write(3, 7)  # new objects must not hide the loss
+        if history == "the oldest file is removed":
+            del mirror.used[1]
+
+    if history == "old data":
+        write()
+    follow_through(mirror, *([] if mirror.used else [write]), lose, *IDLE)
+    assert set(mirror.kept()) == set(mirror.used)
+    assert any("disappeared" in report.trouble and report.incomplete and report.data_index for report in mirror.reports)
+    assert (mirror.reports[-1].trouble, mirror.reports[-1].incomplete) == ("", [])
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_removed_or_uncopyable_sample_is_no_loss(mirror: Mirror, monkeypatch: pytest.MonkeyPatch, is_damaged: bool) -> None:
+    def remove() -> None:
+        del mirror.used[1]
+        mirror.own.delete([object_key("v", 1, 0, 7)])
+
+    mirror.write(1, 7, damaged=is_damaged)
+    mirror.write(2, 7)
+    monkeypatch.setattr(mirror, "slices_in_use", scans := Mock(wraps=mirror.slices_in_use))
+    follow_through(mirror, *([] if is_damaged else [remove]), *IDLE)
+    assert (scans.call_count, any(report.trouble for report in mirror.reports)) == (2, False)
+
+
+def test_the_volumes_take_turns_in_the_probes(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    numbers, [first] = range(1, 6), mirror.own_volumes()
+    for number in numbers:
+        mirror.write(number, 7)
+    volumes = [admin_pb2.Volume(id=number, name="v", settings_json=first.settings_json) for number in numbers]
+    piece = admin_pb2.SlicesInUsePiece(used=numbers, sizes=[7] * 5, volumes=numbers)
+    monkeypatch.setattr(mirror, "own_volumes", lambda: volumes)
+    monkeypatch.setattr(mirror, "slices_in_use", lambda copies: [piece])
+    monkeypatch.setattr(mirror_copying, "SAMPLES_MAX", 2)
+    monkeypatch.setattr(f"{mirror_copying.__name__}._OwnStoreProbe.lacks", lacks := Mock(return_value=False))
+    follow_through(mirror, *IDLE[:3])
+    assert [call.args[0].volume for call in lacks.call_args_list] == [1, 2, 3, 4, 5, 1]
+
+
+def test_blocks_that_a_destroy_has_deleted_are_not_lost(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    worker, [volume] = mirror.worker(), mirror.own_volumes()
+    worker.once()
+    mirror.write(1, 7)
+    mirror.write(2, 7)
+    volume.destroyed = True
+    monkeypatch.setattr(mirror, "own_volumes", lambda: [volume])
+    mirror.source.delete([object_key("v", 1, 0, 7)])
+    worker.catch_up()
+    assert not mirror.reports[-1].lost_blocks
