@@ -19,7 +19,26 @@ LOWEST: Final = ROOT / ".venv/lowest"
 
 #: Together, these tests use every library.
 TESTS: Final = (
-@@
+    "unit/cli/test_guidance.py::test_every_command_shows_its_help",
+    "unit/cli/test_console.py",
+    "unit/csi/test_sidecar.py",
+    "unit/metaserver/access/test_decoding.py",
+    "unit/metaserver/test_server_admin.py",
+    "unit/objects/cloud/test_bucket_policies.py",
+    "unit/objects/cloud/test_cloud_credentials.py",
+    "unit/objects/cloud/test_cloud_faults.py",
+    "unit/objects/test_encoded_blocks.py",
+    "system/api/test_api_access.py",
+    "system/api/test_api_calls.py",
+    "system/cli/test_cli_profile.py::test_slow_operations_are_traced_and_a_dead_collector_is_harmless",
+    "system/cli/test_cli_profile.py::test_the_report_and_the_metrics_count_exactly",
+    "system/cluster/test_essentials.py",
+    "system/dashboard/test_http.py",
+    "system/ecosystem/test_fsspec.py",
+    "system/ecosystem/test_fsspec_caches.py::test_a_failed_read_leaves_no_wrong_bytes_in_the_cache",
+    "system/encoding/test_live_volumes.py::test_an_encrypted_volume_leaves_no_plaintext",
+    "system/gateway/test_s3_objects.py",
+    "system/gateway/test_webdav.py",
 )
 
 IMPORT_ALL: Final = """
@@ -33,7 +52,9 @@ for module in pkgutil.walk_packages(keelfs.__path__, "keelfs."):
 def minimums() -> dict[str, Version]:
     """Return the lowest declared version of each library. pyfuse3 is left out, because it has only one."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = [line for name, lines in project["optional-dependencies"].items() if name not in ("dev", "pyfuse3") for line in lines]
+    extras = [
+        line for name, lines in project["optional-dependencies"].items() if name not in ("dev", "pyfuse3") for line in lines
+    ]
     return {
         requirement.name: min(Version(bound.version) for bound in requirement.specifier)
         for requirement in map(Requirement, project["dependencies"] + extras)
@@ -61,5 +82,13 @@ def test_the_lowest_declared_versions_work(home: Path) -> None:
     assert {name: installed[name] for name in minimums()} == minimums(), "another library forces a higher version"
     run(LOWEST / "bin/python", "-c", IMPORT_ALL)
     # The libraries' own dependencies are the newest, and deprecate what the old libraries use.
-    options = ("-q", "--tb=short", "-Wignore::DeprecationWarning", "-pno:cacheprovider", "-m", "not clouds", f"--basetemp={home}")
+    options = (
+        "-q",
+        "--tb=short",
+        "-Wignore::DeprecationWarning",
+        "-pno:cacheprovider",
+        "-m",
+        "not clouds",
+        f"--basetemp={home}",
+    )
     run(LOWEST / "bin/python", "-m", "pytest", *options, *(f"tests/{name}" for name in TESTS))
