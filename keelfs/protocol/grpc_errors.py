@@ -12,7 +12,7 @@ NOT_SENT: Final = "failed to connect"
 
 def trailers_of(error: grpc.RpcError) -> dict[str, str]:
     metadata: Any = error.trailing_metadata() or ()
-    return {key: str(value) for key, value in metadata}
+    return {key: str(value) for key, value in metadata}  # in older releases of grpcio, dict(metadata) fails
 
 
 def is_interruption(error: grpc.RpcError) -> bool:

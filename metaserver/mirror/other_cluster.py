@@ -18,6 +18,7 @@ import grpc
 from keelfs.metaserver.config import split_address
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.protocol.client_stream import ClientStream, Disconnected
+from keelfs.protocol.grpc_errors import trailers_of
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc, meta_pb2
 from keelfs.protos.referral import RELAY, RELAY_S
 
@@ -53,7 +54,7 @@ class CallFailed(MetaserverError):
     `leader`: the node to ask instead, if the node named one."""
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
-        trailers, text = dict(error.trailing_metadata() or ()), error.details() or error.code().name
+        trailers, text = trailers_of(error), error.details() or error.code().name
         if "keelfs-reason" not in trailers and error.code() is grpc.StatusCode.UNAVAILABLE:
             text = next(why for sign, why in _UNREACHED.items() if sign in text)
         elif "keelfs-reason" not in trailers and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:

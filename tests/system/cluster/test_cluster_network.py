@@ -158,7 +158,7 @@ def barrier_at(cluster: NetworkCluster, name: str) -> str:
         with pytest.raises(grpc.RpcError) as caught:
             admin_pb2_grpc.AdminStub(channel).ListVolumes(admin_pb2.ListVolumesRequest(), timeout=60)  # type: ignore[no-untyped-call]
         error: Any = caught.value
-        return str(dict(error.trailing_metadata() or ()).get("keelfs-reason", error.code().name))
+        return str(dict(tuple(error.trailing_metadata() or ())).get("keelfs-reason", error.code().name))
 
 
 def test_an_isolated_node_answers_no_read(net: NetworkCluster) -> None:

@@ -38,7 +38,9 @@ async def outcome_of(call: Any, *, only_first: bool = False) -> Any:
     try:
         return [await call.read()] if only_first else [one async for one in _replies(call)]
     except grpc.aio.AioRpcError as error:
-        return Failure(error.code(), str(dict(error.trailing_metadata()).get("keelfs-reason", "")), error.details() or "")
+        return Failure(
+            error.code(), str(dict(tuple(error.trailing_metadata())).get("keelfs-reason", "")), error.details() or ""
+        )
     finally:
         call.cancel()
 
@@ -88,6 +90,6 @@ async def refused(call, *more):
     """The status code of a refusal, its reason and errno, and `more` trailers."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
-    trailers = dict(caught.value.trailing_metadata())
+    trailers = dict(tuple(caught.value.trailing_metadata()))
     assert caught.value.details()
     return caught.value.code(), trailers["keelfs-reason"], int(trailers["keelfs-errno"]), *[trailers[name] for name in more]

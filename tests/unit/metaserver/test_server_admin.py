@@ -188,7 +188,7 @@ async def test_with_damaged_metadata_the_slices_in_use_are_unknown(tmp_path):
         call = stub.SlicesInUse(admin_pb2.SlicesInUseRequest())
         with pytest.raises(grpc.aio.AioRpcError, match="keelfs fsck") as caught:
             [piece async for piece in call]
-        assert dict(caught.value.trailing_metadata())["keelfs-reason"] == "damaged"
+        assert dict(tuple(caught.value.trailing_metadata()))["keelfs-reason"] == "damaged"
 
 
 async def test_a_long_delete_queue_is_counted_in_pages(monkeypatch):

@@ -365,7 +365,7 @@ async def test_admin_calls_without_a_majority_end_in_time(tmp_path):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await call
             assert caught.value.code() is Code.UNAVAILABLE
-            assert dict(caught.value.trailing_metadata())["keelfs-reason"] == "no-quorum"
+            assert dict(tuple(caught.value.trailing_metadata()))["keelfs-reason"] == "no-quorum"
 
 
 # --- the end --------------------------------------------------------------------------------------------------------

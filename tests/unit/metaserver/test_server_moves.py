@@ -80,7 +80,7 @@ async def test_nobody_gets_an_error_from_a_paused_volume_and_other_volumes_go_on
         async with source.site.admin_stub() as stub:
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json="{}"))
-        assert dict(refused.value.trailing_metadata() or ())["keelfs-reason"] == "moving"
+        assert dict(tuple(refused.value.trailing_metadata() or ()))["keelfs-reason"] == "moving"
         assert not (await bystander.create(b"file")).errno
         await source.abort()
         assert not (await (await source.resume(peer)).create(b"file")).errno

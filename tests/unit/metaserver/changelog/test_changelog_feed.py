@@ -47,7 +47,7 @@ async def refused(call):
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         async for _ in call:
             pass
-    trailers = dict(caught.value.trailing_metadata())
+    trailers = dict(tuple(caught.value.trailing_metadata()))
     return caught.value.code(), trailers["keelfs-reason"], trailers
 
 
