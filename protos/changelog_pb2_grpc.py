@@ -6,7 +6,8 @@ from keelfs.protos import changelog_pb2 as keelfs_dot_protos_dot_changelog__pb2
 
 
 class ChangelogStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Changelog streams a cluster's changes, for audits, search indexes, caches and mirrors.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -14,11 +15,6 @@ class ChangelogStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.Follow = channel.unary_stream(
-                '/keelfs.changelog.v1.Changelog/Follow',
-                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
-                )
         self.Watch = channel.unary_stream(
                 '/keelfs.changelog.v1.Changelog/Watch',
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.WatchRequest.SerializeToString,
@@ -34,31 +30,41 @@ class ChangelogStub(object):
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.SyncRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_changelog__pb2.SyncReply.FromString,
                 )
+        self.Follow = channel.unary_stream(
+                '/keelfs.changelog.v1.Changelog/Follow',
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
+                )
 
 
 class ChangelogServicer(object):
-    """Missing associated documentation comment in .proto file."""
-
-    def Follow(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
+    """Changelog streams a cluster's changes, for audits, search indexes, caches and mirrors.
+    """
 
     def Watch(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Watch streams one Change for each operation, with its paths. The first message has no changes, and gives the starting
+        position.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Stat(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Stat returns the range of records that the answering node keeps.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Sync(self, request, context):
-        """Returns when the log has the changes that the mounts had made under their leases. Only the leader answers it.
+        """Sync waits until the log has the changes that mounts have made under their leases.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Follow(self, request, context):
+        """Follow streams the complete records, for mirrors.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -67,11 +73,6 @@ class ChangelogServicer(object):
 
 def add_ChangelogServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Follow': grpc.unary_stream_rpc_method_handler(
-                    servicer.Follow,
-                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.Batch.SerializeToString,
-            ),
             'Watch': grpc.unary_stream_rpc_method_handler(
                     servicer.Watch,
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.WatchRequest.FromString,
@@ -87,6 +88,11 @@ def add_ChangelogServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.SyncRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_changelog__pb2.SyncReply.SerializeToString,
             ),
+            'Follow': grpc.unary_stream_rpc_method_handler(
+                    servicer.Follow,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.Batch.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'keelfs.changelog.v1.Changelog', rpc_method_handlers)
@@ -95,24 +101,8 @@ def add_ChangelogServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Changelog(object):
-    """Missing associated documentation comment in .proto file."""
-
-    @staticmethod
-    def Follow(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(request, target, '/keelfs.changelog.v1.Changelog/Follow',
-            keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
-            keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+    """Changelog streams a cluster's changes, for audits, search indexes, caches and mirrors.
+    """
 
     @staticmethod
     def Watch(request,
@@ -165,10 +155,27 @@ class Changelog(object):
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
+    @staticmethod
+    def Follow(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(request, target, '/keelfs.changelog.v1.Changelog/Follow',
+            keelfs_dot_protos_dot_changelog__pb2.FollowRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.Batch.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
 
 class MirrorStub(object):
-    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
-    The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
+    """Mirror manages mirrors and their sources (docs/concepts/mirrors.md). All calls but Standing need the leader. Where a string
+    has several addresses, commas separate them.
     """
 
     def __init__(self, channel):
@@ -187,6 +194,11 @@ class MirrorStub(object):
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_changelog__pb2.PromoteReply.FromString,
                 )
+        self.Follow = channel.unary_unary(
+                '/keelfs.changelog.v1.Mirror/Follow',
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
+                )
         self.SetStore = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/SetStore',
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.SetStoreRequest.SerializeToString,
@@ -201,11 +213,6 @@ class MirrorStub(object):
                 '/keelfs.changelog.v1.Mirror/Copied',
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.CopyReport.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.FromString,
-                )
-        self.Follow = channel.unary_unary(
-                '/keelfs.changelog.v1.Mirror/Follow',
-                request_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
                 )
         self.List = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/List',
@@ -240,80 +247,90 @@ class MirrorStub(object):
 
 
 class MirrorServicer(object):
-    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
-    The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
+    """Mirror manages mirrors and their sources (docs/concepts/mirrors.md). All calls but Standing need the leader. Where a string
+    has several addresses, commas separate them.
     """
 
     def Status(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Status says whether this cluster is a mirror, how far behind it is, and which cluster it has replaced or was replaced by.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Promote(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Promote makes this cluster the owner of the data.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Follow(self, request, context):
+        """Follow makes this mirror follow its source at new addresses, or the source's successor.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetStore(self, request, context):
-        """The mirror's own store, and whoever fills it.
+        """SetStore sets or removes this mirror's own store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Arrived(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Arrived gives the copying process the slices that this mirror has learned of.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Copied(self, request, context):
-        """Missing associated documentation comment in .proto file."""
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Follow(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Copied records the progress of the copying process.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """List lists this cluster's mirrors.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Forget(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Forget stops keeping data for a mirror.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request, context):
-        """Begins a switchover. The two leaders then swap their roles by themselves.
+        """HandOver begins a switchover at the source. The two leaders then swap their roles by themselves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Report(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Report tells a source about the progress of a mirror.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Standing(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Standing says whether another cluster has been replaced. Any node answers.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Replace(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Replace fences this cluster, because a mirror takes over.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -331,6 +348,11 @@ def add_MirrorServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_changelog__pb2.PromoteReply.SerializeToString,
             ),
+            'Follow': grpc.unary_unary_rpc_method_handler(
+                    servicer.Follow,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.SerializeToString,
+            ),
             'SetStore': grpc.unary_unary_rpc_method_handler(
                     servicer.SetStore,
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.SetStoreRequest.FromString,
@@ -345,11 +367,6 @@ def add_MirrorServicer_to_server(servicer, server):
                     servicer.Copied,
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.CopyReport.FromString,
                     response_serializer=keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.SerializeToString,
-            ),
-            'Follow': grpc.unary_unary_rpc_method_handler(
-                    servicer.Follow,
-                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.SerializeToString,
             ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
@@ -389,8 +406,8 @@ def add_MirrorServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Mirror(object):
-    """Mirrors and what they follow: docs/concepts/mirrors.md. Answered by the leader, as in admin.proto, but Standing: any node says what it knows.
-    The first part is for a mirror's operator, the second for its source's, the third for clusters among themselves.
+    """Mirror manages mirrors and their sources (docs/concepts/mirrors.md). All calls but Standing need the leader. Where a string
+    has several addresses, commas separate them.
     """
 
     @staticmethod
@@ -424,6 +441,23 @@ class Mirror(object):
         return grpc.experimental.unary_unary(request, target, '/keelfs.changelog.v1.Mirror/Promote',
             keelfs_dot_protos_dot_changelog__pb2.PromoteRequest.SerializeToString,
             keelfs_dot_protos_dot_changelog__pb2.PromoteReply.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Follow(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/keelfs.changelog.v1.Mirror/Follow',
+            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
@@ -475,23 +509,6 @@ class Mirror(object):
         return grpc.experimental.unary_unary(request, target, '/keelfs.changelog.v1.Mirror/Copied',
             keelfs_dot_protos_dot_changelog__pb2.CopyReport.SerializeToString,
             keelfs_dot_protos_dot_changelog__pb2.CopyReportReply.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
-    def Follow(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/keelfs.changelog.v1.Mirror/Follow',
-            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerRequest.SerializeToString,
-            keelfs_dot_protos_dot_changelog__pb2.FollowOwnerReply.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -28,7 +28,7 @@ VOLUME: Final = "worst"
 TENANT: Final = "tenant"
 #: Large enough to refuse nothing. Every limit has to be checked all the same.
 QUOTA: Final = {"bytes": 1 << 60, "inodes": 1 << 40}
-CRED: Final = {"groups": range(wire.GROUPS_MAX), "enforce": True}
+CRED: Final = {"groups": range(wire.GROUPS_MAX)}
 #: Of files that have no limit but their size. More chunks only take more steps.
 SHREDDED_CHUNKS, SPARSE_CHUNKS = 4, 1 << 14
 _PIECE: Final = 32  # levels
@@ -93,13 +93,13 @@ class Inputs:
         return Session(self.leader.node.listen, tls, volume=VOLUME, subdir=TENANT.encode(), **attach)
 
     def limit(self, ino: int) -> None:
-        self.admin.call("Admin.SetQuota", whose={"volume": VOLUME, "number": ino}, **QUOTA)
+        self.admin.call("Admin.SetQuota", account={"volume": VOLUME, "number": ino}, **QUOTA)
 
     def name(self) -> bytes:
         return long_name(f"n{next(self._names)}")  # the chains have inode numbers as names
 
     def numbers(self, kind: int, count: int) -> Iterator[int]:
-        first = self.tenant.do("allocate_ids", kind=kind, count=count).first
+        first = self.tenant.do("allocate_ids", kind=kind, count=count).first_id
         return iter(range(first, first + count))
 
     def largest(self, operation: str, fields: Callable[[int], dict[str, Any]], count: int) -> pb.Response:

@@ -42,7 +42,7 @@ def _of_group(query: FormFields) -> str:
 
 
 def _set_quota(client: AdminClient, query: FormFields, form: FormFields) -> str:
-    request = admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume=query.text("volume"), path=query.raw("path")))
+    request = admin_pb2.SetQuotaRequest(account=admin_pb2.QuotaAccount(volume=query.text("volume"), raw_path=query.raw("path")))
     if not form.text("bytes") and not form.text("inodes"):
         raise ClientError("give a size, a number of inodes, or both", exit_code=ExitCode.USAGE)
     usage_error = partial(ClientError, exit_code=ExitCode.USAGE)
@@ -93,9 +93,7 @@ def _delete_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> s
 
 
 def _restore_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> str:
-    done = json.loads(
-        client.snapshots("RestoreSnapshot", query.text("volume"), query.raw("path"), query.raw("snapshot")).response
-    )
+    done = json.loads(client.restore_snapshot(query.text("volume"), query.raw("path"), query.raw("snapshot")))
     undo = f" The snapshot {done['undo']} has the state before." if done["undo"] else ""
     warnings = "".join(f" Warning: {line}." for line in done["warnings"])
     return f"{done['restored']:,} restored and {done['removed']:,} removed.{undo}{warnings}"

@@ -35,15 +35,17 @@ from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.protocol import wire
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, text_names
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError
 
 _CODES: Final = {
     errno.ENOENT: grpc.StatusCode.NOT_FOUND,
+    errno.ENODATA: grpc.StatusCode.NOT_FOUND,
     errno.EEXIST: grpc.StatusCode.ALREADY_EXISTS,
     errno.EINVAL: grpc.StatusCode.INVALID_ARGUMENT,
     errno.ENAMETOOLONG: grpc.StatusCode.INVALID_ARGUMENT,
     errno.ENOTDIR: grpc.StatusCode.INVALID_ARGUMENT,
+    errno.E2BIG: grpc.StatusCode.INVALID_ARGUMENT,
     errno.EBUSY: grpc.StatusCode.FAILED_PRECONDITION,
     errno.ENOTEMPTY: grpc.StatusCode.FAILED_PRECONDITION,
     errno.EOPNOTSUPP: grpc.StatusCode.FAILED_PRECONDITION,
@@ -51,6 +53,8 @@ _CODES: Final = {
     errno.EACCES: grpc.StatusCode.PERMISSION_DENIED,
     errno.ESTALE: grpc.StatusCode.NOT_FOUND,
     errno.ENOSPC: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    errno.EDQUOT: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    errno.ENOBUFS: grpc.StatusCode.RESOURCE_EXHAUSTED,
     errno.EAGAIN: grpc.StatusCode.UNAVAILABLE,
     errno.ETIMEDOUT: grpc.StatusCode.DEADLINE_EXCEEDED,
     errno.ERANGE: grpc.StatusCode.OUT_OF_RANGE,
@@ -188,6 +192,14 @@ class AdminPortService:
             raise NoQuorum(f"no majority of the cluster has answered for {wait_max_s:g} s") from error
 
 
+def requested_path(request: object) -> bytes:
+    """The `path` or `raw_path` of a public request. Raises AdminError."""
+    try:
+        return text_names.read(request, "path")
+    except ValueError as error:
+        raise AdminError(errno.EINVAL, "bad-path", str(error)) from error
+
+
 _REFUSALS: Final = (AdminError, FsError, CorruptState, ReplicationError, StoreError, OSError)  # TimeoutError is an OSError
 
 
@@ -217,6 +229,13 @@ def _translate(error: Exception, leader: str) -> AdminError:
             return AdminError(errno.ENOSPC, "disk", str(error))
 
 
+def code_of(error: AdminError) -> grpc.StatusCode:
+    """The gRPC status code of an error."""
+    if error.reason == "unauthenticated":
+        return grpc.StatusCode.UNAUTHENTICATED
+    return _CODES.get(error.errno, grpc.StatusCode.FAILED_PRECONDITION)
+
+
 async def abort(error: Exception, service: AdminPortService, context: grpc.aio.ServicerContext[Any, Any]) -> NoReturn:
     """End a call with the status for this error."""
     leader = service.leader_admin()
@@ -224,8 +243,7 @@ async def abort(error: Exception, service: AdminPortService, context: grpc.aio.S
     trailers = [("keelfs-errno", str(told.errno)), ("keelfs-reason", told.reason), *told.trailers]
     if told.reason == "not-leader":
         trailers.append(("keelfs-leader", leader))
-    code = _CODES.get(told.errno, grpc.StatusCode.FAILED_PRECONDITION)
-    await context.abort(code, wire.printable(str(told)), tuple(trailers))
+    await context.abort(code_of(told), wire.printable(str(told)), tuple(trailers))
 
 
 def answering(method: Callable[[Any, Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:

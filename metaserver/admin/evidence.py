@@ -47,7 +47,7 @@ async def collect(
         is_paused = succession.pause(resources.store) is not None
         if leader_state is not None and (is_paused or leader_state.owns_data()):
             unfinished = switchover.unfinished(resources.store)
-            evidence.mirror.CopyFrom(changelog_pb2.MirrorStatusReply(hands_over=is_paused, unfinished=unfinished))
+            evidence.mirror.CopyFrom(changelog_pb2.MirrorStatusReply(handing_over=is_paused, unfinished=unfinished))
         predecessor = leader_state.predecessor if isinstance(leader_state, LeaderState) and leader_state.owns_data() else None
         if predecessor is not None and predecessor.knows_rival:
             evidence.rival = predecessor.trouble

@@ -60,11 +60,11 @@ class Reports:
     async def pass_on(self, request: changelog_pb2.ReportRequest) -> changelog_pb2.ReportReply:
         """Forward the report of another mirror that follows through this one. Raises AdminError when the source does not accept
         it."""
-        if request.of != self._cluster:
+        if request.source_cluster != self._cluster:
             raise AdminError(errno.EINVAL, "is-mirror", "this cluster is a mirror itself: follow its source")
         direct = changelog_pb2.ReportRequest()
         direct.CopyFrom(request)
-        direct.of = ""
+        direct.source_cluster = ""
         try:
             reply: changelog_pb2.ReportReply = await self._source.call("Report", direct)
         except CallFailed as error:
@@ -78,7 +78,7 @@ class Reports:
             return
         request = changelog_pb2.ReportRequest(
             cluster=self._resources.cluster_id(),
-            source=self._resources.admins(),
+            admins=self._resources.admins(),
             index=index,
             now_ns=now_ns,
             through=self._between.source if self._between is not None else "",
@@ -88,7 +88,7 @@ class Reports:
         self.uses.fill(request)
         self.trouble = failure = await self._tell(self._source, request)
         if failure and self._between is not None:
-            request.of = self._cluster
+            request.source_cluster = self._cluster
             failure = await self._tell(self._between, request)
         if failure and failure != self._last_failure:
             _log.warning("cannot report to the source which deleted data this mirror still needs", reason=failure)
@@ -116,9 +116,9 @@ class Reports:
     async def _learn(self, reply: changelog_pb2.ReportReply, answered: str) -> None:
         """Take the source's list of nodes, if it has the address that has answered. Otherwise the list may be useless from
         here, as behind a NAT."""
-        if reply.cluster == self._cluster and reply.source != self._source.source and answered in reply.source.split(","):
+        if reply.cluster == self._cluster and reply.admins != self._source.source and answered in reply.admins.split(","):
             try:
-                await new_source.relocate(self._resources, reply.cluster, reply.source)
-                self._source.source = reply.source
+                await new_source.relocate(self._resources, reply.cluster, reply.admins)
+                self._source.source = reply.admins
             except (FsError, ReplicationError) as error:
                 _log.warning("cannot record the new addresses of the source", reason=str(error))

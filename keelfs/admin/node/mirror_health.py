@@ -28,8 +28,10 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     """Judge a cluster as a mirror, if it is one, or as a side of an unfinished switchover."""
     if mirror.unfinished:
         text, _, advice = mirror.unfinished.partition("; ")
-        yield Problem(ProblemKind.SWITCHOVER_UNFINISHED, "", text, advice, Level.DOWN if mirror.hands_over else Level.DEGRADED)
-    if not mirror.mirrors:
+        yield Problem(
+            ProblemKind.SWITCHOVER_UNFINISHED, "", text, advice, Level.DOWN if mirror.handing_over else Level.DEGRADED
+        )
+    if not mirror.is_mirror:
         return
     if mirror.needs_copy:
         why = mirror.trouble.removesuffix(ANEW).rstrip(";: ")
@@ -68,7 +70,7 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
     """Judge the mirrors of a Raft group by their reports to its leader."""
     has_copy = any(mirror.covers for mirror in mirrors)
     for mirror in mirrors:
-        name = f"the mirror {mirror.cluster[:8]} at {mirror.source}"
+        name = f"the mirror {mirror.cluster[:8]} at {mirror.admins}"
         level = Level.DEGRADED if mirror.own_store else Level.OK
         advice = f"run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget {mirror.cluster[:8]}` here"
         if mirror.lapsed:

@@ -65,11 +65,11 @@ def save_key(key: bytes, file: Path | None) -> Path:
 
 def change(
     client: AdminClient, store: str, key: bytes, say: Callable[[str], None], *, unless_set: bool = False
-) -> admin_pb2.BackupSettings:
+) -> admin_pb2.SetBackupsReply:
     """Set the store and the key of the backups, or turn them off with empty ones. Name the archive in the volumes' ownership
     records, and say what has become of the former one. Raises ClientError."""
     before, now = client.backup_settings(), client.set_backups(store, key, unless_set=unless_set)
-    if before.archive not in ("", now.archive) and not now.has_ended_former:
+    if before.archive not in ("", now.archive) and not now.former_archive_ended:
         say(f"warning: cannot mark the former backups as ended: {before.store} is unavailable, or another cluster writes them")
         say(f"they get no more changes from this cluster, so do not mistake {before.archive} for its latest backups")
     elif before.archive not in ("", now.archive):
@@ -91,7 +91,7 @@ def change(
 
 def set_up(
     client: AdminClient, store: str, file: Path | None, say: Callable[[str], None], *, unless_set: bool = False
-) -> admin_pb2.BackupSettings:
+) -> admin_pb2.SetBackupsReply:
     """Make the cluster write its backups to `store`, and tell the user what to keep. The key is that in `file` if it exists,
     else the cluster's present one, else a new one. Raises ClientError."""
     is_given = file is not None and os.path.lexists(file)

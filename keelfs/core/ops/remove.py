@@ -41,7 +41,7 @@ def rmdir(run: OpenRun, op: RmDir) -> Result:
         if run.txn.get(keys.xattr(inode.ino, op.mark)) != op.mark_value:
             raise FsError(errno.ENODATA, f"directory {inode.ino} does not have the mark")
         names_owners = op.mark_value.endswith(b" %d:%d" % (inode.uid, inode.gid))
-        creator = Cred(inode.uid, inode.gid, (), False) if names_owners else op.cred
+        creator = Cred(inode.uid, inode.gid, skip_checks=True) if names_owners else op.cred
         if losses := barriers.own_protection(run.txn, place.inode, inode, creator):
             raise FsError(errno.EPERM, f"directory {inode.ino} has its own {names_of(losses)}")
     return _removed(run, place, op.name, entry, trash.lose_name(run, inode, place, op.name))
@@ -80,7 +80,7 @@ def remove_tree(run: OpenRun, op: RemoveTree) -> Result:
     if inode.is_dir:
         _require_right(run, op, place, inode)
     has_others = inode.nlink > 1 and not inode.is_dir
-    taken = None if op.for_good or has_others or not trash.takes(run, place) else trash.keep(run, inode, place, op.name)
+    taken = None if op.skip_trash or has_others or not trash.takes(run, place) else trash.keep(run, inode, place, op.name)
     if taken is None and inode.is_dir:
         return _removed(run, place, op.name, entry, trash.Lost(tree_removal.detach(run.txn, run.ctx, inode)))._replace(count=1)
     return _removed(run, place, op.name, entry, taken or trash.Lost(directory.lose_name(run.txn, run.ctx, inode, op.parent)))
@@ -102,9 +102,9 @@ def _split(run: OpenRun, op: RemoveTree) -> Result:
 
 def _require_right(run: OpenRun, op: RemoveTree, place: OpenDirectory, inode: Inode) -> None:
     cred = op.cred
-    if not cred.enforce or cred.uid == 0:
+    if cred.skip_checks or cred.uid == 0:
         return
     if inode.uid != cred.uid:
         raise FsError(errno.EPERM, f"directory {inode.ino} belongs to uid {inode.uid}, not {cred.uid}")
-    if op.for_good or not trash.takes(run, place):
+    if op.skip_trash or not trash.takes(run, place):
         raise FsError(errno.EPERM, "only root may remove a tree for good this way; rm -r does it for its owner")

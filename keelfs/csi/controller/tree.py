@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 _HOLD: Final = "kubernetes"
 _STEP_S: Final = 30.0
-_ROOT: Final = pb.Cred()
+_ROOT: Final = pb.Cred(skip_checks=True)
 GONE: Final = (errno.ENOENT, errno.ESTALE)
 _FULL: Final = (
     StatusCode.RESOURCE_EXHAUSTED,
@@ -137,10 +137,10 @@ class ControllerTree:
 
     async def clone(self, source: int, parent: int, name: str) -> None:
         """Clone an inode to a new name, unless the name exists or the source is gone."""
-        request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred(enforce=True)))
+        request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred()))
         made = await self._answer(self._session.change(request), (errno.EEXIST, *GONE), None)
-        if made and made.detail != Losses().add([Loss.QUOTA]).encode():  # each claim gets its own quota
-            report(Losses().add_encoded(made.detail, b"the source claim"))
+        if made and made.losses != Losses().add([Loss.QUOTA]).encode():  # each claim gets its own quota
+            report(Losses().add_encoded(made.losses, b"the source claim"))
 
     async def move(self, parent: int, name: str, to: int, new_name: str) -> None:
         """Rename an entry, unless the new name exists or the old one is gone."""
@@ -163,12 +163,12 @@ class ControllerTree:
         await self._change(pb.Request(setxattr=change), errno.EEXIST, *expected)
 
     async def account(self, ino: int) -> admin_pb2.Quota:
-        return await asyncio.to_thread(self._admin.quota, admin_pb2.QuotaRequest(volume=self.volume, number=ino))
+        return await asyncio.to_thread(self._admin.quota, admin_pb2.QuotaAccount(volume=self.volume, number=ino))
 
     async def limit(self, ino: int, size: int, inodes: int | None = None) -> None:
         """Set a directory's quota; 0 = no limit."""
-        whose = admin_pb2.QuotaRequest(volume=self.volume, number=ino)
-        await asyncio.to_thread(self._admin.set_quota, admin_pb2.SetQuotaRequest(whose=whose, bytes=size, inodes=inodes))
+        account = admin_pb2.QuotaAccount(volume=self.volume, number=ino)
+        await asyncio.to_thread(self._admin.set_quota, admin_pb2.SetQuotaRequest(account=account, bytes=size, inodes=inodes))
 
     async def set_policy(self, path: str, ino: int, policy: str) -> None:
         """Set the policy of a directory, if the path still leads to `ino`."""

@@ -76,7 +76,7 @@ class Scene:
         return made
 
     async def stat(self, path: str) -> AttrFields | None:
-        found = await self.root.read(resolve=pb.ResolvePath(**{"from": self.root.root}, path=path.encode()))
+        found = await self.root.read(resolve=pb.ResolvePath(start=self.root.root, path=path.encode()))
         return None if found.errno else Attr(found.attr).fields
 
     async def ino(self, path: str) -> int:
@@ -116,7 +116,7 @@ class Scene:
         """Those outside the trash."""
         async with self.site.admin.admin_stub() as stub:
             listed = [one async for page in stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol")) for one in page.quotas]
-        return {one.path.decode()[1:]: one.limits.bytes for one in listed if one.path.startswith(b"/k")}
+        return {one.path[1:]: one.limits.bytes for one in listed if one.path.startswith("/k")}
 
     async def snapshots(self) -> set[str]:
         """The name and the holds of each, also of removed directories."""

@@ -76,7 +76,7 @@ BAD = {
     "itself as its directory": [ROOT, Node(name=b"d", mode=0o40755, parent=1)],
     "another name of what is not there": [ROOT, Node(name=b"x", link=5)],
     "another name of a directory": [ROOT, DIR, Node(name=b"x", link=1)],
-    "more of a directory": [ROOT, DIR, Node(more=1)],
+    "more of a directory": [ROOT, DIR, Node(continues=1)],
     "too many nodes": [ROOT, *[file(b"%d" % number) for number in range(10)]],
     "a link to nowhere": [ROOT, Node(name=b"l", mode=0o120777)],
     "half an extent": [ROOT, file(chunks=[Chunk(extents=extent()[:-1])])],
@@ -90,7 +90,7 @@ BAD = {
     "a chunk twice": [ROOT, file(chunks=[Chunk(extents=extent()), Chunk(extents=extent(number=8))])],
     "a run from before the start": [ROOT, file(chunks=[run(1, 2)])],
     "a run over another chunk": [ROOT, file(chunks=[Chunk(extents=extent()), run(2, 2)])],
-    "a run over an earlier chunk": [ROOT, file(chunks=[Chunk(extents=extent())]), Node(more=1, chunks=[run(2, 2)])],
+    "a run over an earlier chunk": [ROOT, file(chunks=[Chunk(extents=extent())]), Node(continues=1, chunks=[run(2, 2)])],
     "inline bytes that are missing": [ROOT, file(chunks=[Chunk(extents=extent(size=5 | INLINE))])],
     "inline bytes of another size": [
         ROOT,
@@ -100,8 +100,8 @@ BAD = {
     "an attribute twice": [ROOT, file(xattrs=[Xattr(name=b"user.a"), Xattr(name=b"user.a")])],
     "an attribute without a namespace": [ROOT, file(xattrs=[Xattr(name=b"a")])],
     "an ACL that is none": [ROOT, file(acl=b"x")],
-    "more of a FIFO": [ROOT, Node(name=b"p", mode=0o10644), Node(more=1)],
-    "more of a file after its second name": [ROOT, file(), Node(name=b"x", link=1), Node(more=1)],
+    "more of a FIFO": [ROOT, Node(name=b"p", mode=0o10644), Node(continues=1)],
+    "more of a file after its second name": [ROOT, file(), Node(name=b"x", link=1), Node(continues=1)],
     "another name of the next node": [ROOT, Node(name=b"x", link=1)],
     "a file that is too large": [ROOT, file(size=FILE_SIZE_MAX + 1)],
     "an extent beyond the end of a later chunk": [ROOT, file(size=CHUNK_BYTES + 4, chunks=[Chunk(index=1, extents=extent())])],
@@ -165,7 +165,7 @@ def test_the_same_dump_goes_on_and_another_is_refused() -> None:
 
 def test_half_a_volume_can_be_destroyed() -> None:
     world, volume = begun()
-    shared = Chunk(extents=extent(), again=[7])
+    shared = Chunk(extents=extent(), shared_slices=[7])
     nodes = (ROOT, DIR, file(parent=1, chunks=[Chunk(extents=extent())]), file(b"g", chunks=[shared]), Node(name=b"h", link=2))
     assert put(world, volume, 0, *nodes).count == 1
     while world.serve(e.DestroyVolume(volume, 2)).count:
@@ -183,7 +183,7 @@ def test_limits_come_along_also_those_of_new_users() -> None:
         (e.QUOTA_GROUP, 2**32 - 1, Limits(inodes=4)),
     ):
         assert not world.serve(e.SetQuota(world.volume, kind, number, limits)).errno
-    world.do(e.Create(world.root, b"f", 0o644, 0, False, e.Cred(5, 6)))
+    world.do(e.Create(world.root, b"f", 0o644, 0, False, e.Cred(5, 6, skip_checks=True)))
     check_reload(world.txn)
 
 
@@ -217,9 +217,9 @@ def test_a_volume_that_is_being_loaded_knows_how_far() -> None:
 def test_times_that_nanoseconds_cannot_hold_come_along() -> None:
     world = World()
     for name, far_ns in ((b"late", 2**62 * 10**9 + 7), (b"early", -(2**62) * 10**9)):
-        made = world.inode_of(e.Create(world.root, name, 0o644, 0, True, e.Cred(0, 0)))
+        made = world.inode_of(e.Create(world.root, name, 0o644, 0, True, e.Cred(0, 0, skip_checks=True)))
         both = e.SetAttrValid.ATIME | e.SetAttrValid.MTIME
-        changed = world.inode_of(e.SetAttr(made.ino, both, 0, 0, 0, 0, far_ns, -far_ns, 0, e.Cred(0, 0)))
+        changed = world.inode_of(e.SetAttr(made.ino, both, 0, 0, 0, 0, far_ns, -far_ns, 0, e.Cred(0, 0, skip_checks=True)))
         assert (changed.atime_ns, changed.mtime_ns) == (far_ns, -far_ns)
     check_reload(world.txn)
 
@@ -265,7 +265,7 @@ def loaded(world: World, path: bytes) -> Inode:
 def test_a_file_may_continue_in_the_next_batch() -> None:
     world, volume = begun()
     put(world, volume, 0, ROOT, file(size=2 * CHUNK_BYTES, chunks=[Chunk(extents=extent())]))
-    more = Node(more=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
+    more = Node(continues=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
     assert put(world, volume, 1, more).count == 2
     assert loaded(world, b"f").allocated == 9005
     assert put(world, volume, 2, more).errno == errno.EINVAL

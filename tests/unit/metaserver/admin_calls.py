@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
@@ -12,12 +13,12 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2, meta_service_pb2
 from tests.kit.servers.stream_peer import Harness, channel
 
 SERVICES = [
     one
-    for file in (admin_pb2, activity_pb2, changelog_pb2, health_pb2, reflection_pb2)
+    for file in (admin_pb2, activity_pb2, changelog_pb2, meta_service_pb2, health_pb2, reflection_pb2)
     for one in file.DESCRIPTOR.services_by_name.values()
 ]
 METHODS = {f"{service.name}.{method.name}": method for service in SERVICES for method in service.methods}
@@ -80,6 +81,20 @@ class Line:
 async def line(client: Harness) -> AsyncIterator[Line]:
     async with channel(client.admin, client.credentials) as opened:
         yield Line(opened)
+
+
+def bearing(token: str) -> tuple[tuple[str, str], ...]:
+    return (("authorization", f"Bearer {token}"),) if token else ()
+
+
+@asynccontextmanager
+async def token_line(address: str, certs: Path, token: str) -> AsyncIterator[Line]:
+    """A connection of its own without a certificate."""
+    credentials = grpc.ssl_channel_credentials((certs / "ca.crt").read_bytes())
+    async with grpc.aio.secure_channel(address, credentials, [("grpc.use_local_subchannel_pool", 1)]) as opened:
+        call = Line(opened)
+        call.metadata = bearing(token)
+        yield call
 
 
 async def changes(call, **fields):

@@ -49,7 +49,7 @@ class Source:
 
     async def abort(self) -> None:
         async with self.site.admin_stub() as stub:
-            await stub.MoveVolume(admin_pb2.MoveVolumeRequest(volume="vol", abort=True))
+            await stub.AbortMove(admin_pb2.AbortMoveRequest(volume="vol"))
         await until(lambda: moves.find(self.txn, self.volume).phase is Phase.HERE)
 
     async def resume(self, peer: Peer, *held: int) -> Peer:
@@ -64,7 +64,7 @@ async def source_in(directory: Path) -> AsyncIterator[Source]:
     async with serving(directory) as site:
         await site.make_volume("other")
         async with site.admin_stub() as stub:
-            await stub.SetGroup(admin_pb2.RaftGroup())
+            await stub.SetGroup(admin_pb2.SetGroupRequest())
         yield Source(site)
 
 
@@ -129,7 +129,7 @@ async def test_a_clone_that_the_pause_interrupts_is_made_again(tmp_path: Path, m
         peer = await source.site.peer()
         top = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"top", mode=0o755)))
         await peer.create(b"file", top)
-        clone = meta_pb2.Clone(ino=top, parent=peer.root, name=b"copy", cred=meta_pb2.Cred(enforce=True))
+        clone = meta_pb2.Clone(ino=top, parent=peer.root, name=b"copy", cred=meta_pb2.Cred())
         with monkeypatch.context() as patch:
             patch.setattr(Clones, "_place", lambda *_: asyncio.Event().wait())
             cloning = asyncio.create_task(peer.change(seq=peer.seq + 1, clone=clone))

@@ -105,7 +105,7 @@ async def test_emptying_the_trash_needs_no_request_or_entry_for_each_file(both, 
     await until(lambda: not both.at_server(PLACE))
     await until(lambda: not next(reads.orphans(store), 0))
     assert sent["unlink"] + sent["rmdir"] <= 8
-    assert sent["acquire_lease"] <= directories + 16
+    assert sent["acquire_lease"] + sent["load_entries"] <= directories + 16
     assert len(keys_written) <= 32 + files // 4  # log entries
     assert sum(keys_written) <= 14 * files + 100
 
@@ -250,6 +250,6 @@ async def test_the_leaseholder_sees_what_it_removes_without_a_lease(both):
 async def test_the_lease_does_not_let_another_user_remove_entries(both):
     await fill_trash(both, 1)
     parent, name = await both.one.place((await take(both.one))[0])
-    stranger = pb.Cred(uid=USER.uid + 1, enforce=True)
+    stranger = pb.Cred(uid=USER.uid + 1)
     with pytest.raises(FsError, match="EACCES"):
         await both.one.meta.change(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=stranger)))

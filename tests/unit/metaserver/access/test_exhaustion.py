@@ -46,7 +46,7 @@ async def test_padding_does_not_enter_the_log(site: Site, monkeypatch: pytest.Mo
     unknown, cancel = b"\xfa\x7f\x80\x08" + bytes(1024), pb.Request(cancel_lock=pb.CancelLock(seq=1)).SerializeToString()
     requests = [
         pb.Request(cancel_lock=pb.CancelLock.FromString(unknown)),
-        pb.Request(unlink=pb.Unlink(name=b"x", cred=pb.Cred(groups=range(1000)))),
+        pb.Request(unlink=pb.Unlink(name=b"x", cred=pb.Cred(groups=range(1000), skip_checks=True))),
         pb.Request(compact_chunk=pb.CompactChunk(digest=bytes(1000))),
         pb.Request(commit_slices=pb.CommitSlices(slices=[pb.NewSlice(len=4096, data=bytes(4096))] * 17)),
     ]
@@ -61,7 +61,7 @@ async def test_padding_does_not_enter_the_log(site: Site, monkeypatch: pytest.Mo
 
 async def test_an_inline_slice_brings_no_unused_bytes(site: Site) -> None:
     async with intrude(site, "eve") as eve:
-        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
         file = ino_of(await eve.ask(pb.Create(parent=eve.attached.root, name=b"f")))
         for used, expected in ((1, errno.EINVAL), (9000, 0)):
             piece = pb.NewSlice(slice=number, size=9000, len=used, data=bytes(9000))
