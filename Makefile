@@ -13,7 +13,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -191,6 +191,9 @@ protos: setup-dev ## regenerate the checked-in protobuf code
 
 protos-check: setup-dev ## the checked-in protobuf code is what the .proto files give
 	.ci/protos-check
+
+formats: setup-dev ## write the stored examples in tests/formats, for this version or RELEASE=X.Y.Z; it refuses a released one
+	$(BIN)/python -m tests.formats $(or $(RELEASE),$(VERSION))
 
 lock: setup-dev  ## pin the dependencies anew
 	$(COMPILE) --group build --extra dashboard --extra gateway -o requirements.lock

@@ -56,4 +56,4 @@ def forget(txn: WriteTxn, number: int, limit: int | None = None, after: int = 0)
         slice_allocations.drop_session(txn, number)
         txn.delete(keys.session_acked(number))
         txn.delete(keys.session(number))
-    return [int.from_bytes(key[9:17]) for key in found]
+    return [keys.number_at(key, 9) for key in found]

@@ -1,0 +1,63 @@
+"""The example of a backup whose log has every operation. A script writes it, because no one cluster logs them all."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from keelfs.admin.backup.replay import ArchiveReplay
+from keelfs.base.forked import silent
+from keelfs.core import codec, invariants, keys, quarantine
+from keelfs.core.inode import use_pages
+from keelfs.metaserver.backup.archive import Archive
+from keelfs.metaserver.backup.inventory import read_listing
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.objects.local_dir import LocalDir
+from tests.formats import script
+from tests.formats.recorder import Recorder
+
+
+def open_archive() -> Archive:
+    return Archive(LocalDir(Path("history").absolute()), script.ARCHIVE_ID, script.RECOVERY_KEY)
+
+
+def write() -> None:
+    with closing(Recorder(Path("tmp/recorder"), open_archive())) as log:
+        script.record_stable(log)
+        Path("history/stable_until_ns").write_text(str(log.wall_ns))
+        script.record_experimental(log)
+        log.upload()
+
+
+@contextmanager
+def replayed(until_ns: int = 0, on_record: Callable[[LayeredStore], None] = lambda state: None) -> Iterator[LayeredStore]:
+    """Replay the backup as a restore does. That fails at the first entry that writes other bytes than it did originally."""
+    archive, target = open_archive(), RecoveryTarget(1, None, until_ns)
+    with ArchiveReplay(archive, target, Path.cwd(), silent) as replay:
+        replay.install(read_listing(archive, target))
+        replay.advance(lambda: on_record(replay.store))
+        yield replay.store
+
+
+def read_all(until_ns: int = 0) -> dict[str, Any]:
+    with replayed(until_ns) as state:
+        violations = [violation for violation in invariants.check(state) if not quarantine.find(state, violation.volume)]
+        assert not violations, violations
+        results = [codec.decode_result(value) for _, value in state.scan(keys.RESULT)]
+        return {
+            "entries": state.index_applied,
+            "state": hashlib.sha256(repr(list(state.full_scan())).encode()).hexdigest(),
+            "days of use": [max(use_pages.decode(page)) for _, page in state.scan(keys.USE_PAGE)],
+            # The script plants these records, so the replay only copies them.
+            "refusals": [[result.errno, result.detail] for result in results if result.errno],
+            "quarantines": list(quarantine.all_quarantines(state)),
+            "backlogs": [codec.decode_backlog(value) for _, value in state.scan(keys.BACKLOG)],
+        }
+
+
+def read_stable() -> dict[str, Any]:
+    return read_all(int(Path("history/stable_until_ns").read_text()))

@@ -1,0 +1,98 @@
+"""This code reads what each release has stored. If a test fails, read "Change a format" in CONTRIBUTING.md."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+
+from keelfs import __version__
+from keelfs.admin.backup.replay import _records
+from keelfs.core import keys
+from keelfs.core.operations import OPERATIONS
+from keelfs.metaserver.admin.call_rules import RULES
+from keelfs.metaserver.replica import log_format
+from tests.formats import examples, history, objects, proto_changes
+from tests.kit.repository import ROOT
+
+RELEASES = {release.name: release for release in examples.releases()}
+NEWEST = examples.releases()[-1]
+ADVICE = "add a step to tests/formats/script.py, and run `make formats`"
+
+
+@pytest.mark.parametrize(
+    ("version", "example"), [(name, key) for name in RELEASES for key in examples.expected(RELEASES[name])]
+)
+def test_an_example_reads_as_in_its_release(version: str, example: str) -> None:
+    examples.check(RELEASES[version], example)
+
+
+@pytest.mark.parametrize("version", RELEASES)
+def test_the_protos_are_compatible(version: str) -> None:
+    with examples.unpacked(RELEASES[version]):
+        stored = FileDescriptorSet.FromString(examples.DESCRIPTORS.read_bytes())
+    public = {call for call, rule in RULES.items() if rule.public}
+    assert "Meta.Lookup" in public
+    assert proto_changes.breaking_changes(stored, proto_changes.current(), public) == []
+
+
+def test_this_version_has_all_examples() -> None:
+    expected = examples.expected(NEWEST)
+    assert __version__ in RELEASES
+    assert expected.keys() == examples.READERS.keys()
+    assert expected["blocks"].keys() == {name for name, *_ in objects.encodings()}
+    with examples.unpacked(NEWEST):
+        packs = list(Path("store").rglob("*_0_15000"))
+    assert len(packs) == 2, "a client was too slow to pack its three files; repeat `make formats`"
+
+
+@pytest.mark.parametrize("example", ["node", "single server", "dumps", "backups"])
+def test_the_expected_contents_are_what_was_written(example: str) -> None:
+    """expected.json records whatever the readers returned, so it could also record that they found nothing."""
+    contents = examples.expected(NEWEST)[example]
+    for volume in ("plain", "encrypted"):
+        assert hashlib.sha256(objects.PAYLOAD).hexdigest()[:16] in contents[f"{volume}/project/large"]
+        assert hashlib.sha256(b"2" * 5000).hexdigest()[:16] in contents[f"{volume}/packed/2"]
+        assert "user:1001:rwx" in contents[f"{volume}/project"]
+        assert str([1 << 30, 1000, 1 << 29, 500, 3600]) in contents[f"quota of {volume}/project"]
+
+
+def test_every_operation_succeeds_in_the_newest_backup() -> None:
+    with examples.unpacked(NEWEST):
+        archive = history.open_archive()
+        (segment,) = archive.read_segments(archive.segments(1))
+    entries = [
+        log_format.decode_entry(record.index, record.payload) for record in _records(segment, 0) if not any(record.errnos)
+    ]
+    assert OPERATIONS.keys() - {entry.items[0].op.declared.kind for entry in entries} == set(), ADVICE
+
+
+def test_the_newest_backup_writes_every_kind_of_record() -> None:
+    kinds = {name: key for name, key in vars(keys).items() if isinstance(key, bytes)}
+    assert {kind.prefix for kind in keys.TABLE} <= set(kinds.values())
+    written: set[bytes] = set()
+    with examples.unpacked(NEWEST), history.replayed(on_record=lambda state: written.update(dict(state.full_scan()))):
+        assert [name for name, prefix in kinds.items() if not any(key.startswith(prefix) for key in written)] == [], ADVICE
+
+
+def test_new_examples_can_be_written_and_read() -> None:
+    examples.check_round_trip()
+
+
+@pytest.mark.parametrize("heading", ["0.4.0", "0.4.0 (2027-01-31)", "[0.4.0] - 2027-01-31"])
+def test_the_examples_of_a_released_version_are_not_overwritten(tmp_path: Path, heading: str) -> None:
+    (changelog := tmp_path / "CHANGELOG.md").write_text(f"## Unreleased\n\n## {heading}\n")
+    (release := tmp_path / "0.4.0").mkdir()
+    with pytest.raises(FileExistsError, match="is released"):
+        examples.generate(release, changelog)
+    assert list(release.iterdir()) == []
+
+
+@pytest.mark.full
+def test_reversing_the_byte_order_of_any_stored_record_is_noticed() -> None:
+    run = subprocess.run([sys.executable, "-m", "tests.formats.mutants"], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert run.returncode == 0, run.stdout + run.stderr
