@@ -29,6 +29,7 @@ from keelfs.metaserver.store import marks
 from keelfs.objects.encryption import Encryption
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.log.hard_state import HardStateFile
 from keelfs.raft.peer.peer_book import KnownDisk, PeerBook
 from tests.formats.objects import PAYLOAD
 from tests.kit.servers.stream_peer import serving
@@ -172,6 +173,7 @@ def read_node_files() -> dict[str, Any]:
         "image": [header.cluster_id, header.index, header.term, header.digest.hex(), header.created_ns],
         "marker": [marker.after.decode(), marker.is_periodic, marker.keys],
         "peer": [peer.incarnation, peer.start, peer.nonce.hex()],
+        "term and vote": list(HardStateFile(RealDisk(), str(NODE), must_exist=True).state),
         "usage": [[*volume, *unpacked(samples)] for volume, samples in _sound_blocks((NODE / USAGE_FILE).read_bytes())],
         "waived": sorted(waivers.load(NODE)),
     }
