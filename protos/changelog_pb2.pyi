@@ -44,7 +44,9 @@ class WatchRequest(_message.Message):
     volume: _builtins.str
     """The name of the volume. Empty means all volumes, which only an administrator may ask for."""
     path: _builtins.str
-    """Report only changes at or below this path, from the volume's root. It needs `volume`."""
+    """Report only changes at or below this path, from the volume's root. It needs `volume`, and must exist. The stream follows
+    that file or directory if it is renamed.
+    """
     raw_path: _builtins.bytes
     """Replaces `path` if that is not UTF-8."""
     after: _builtins.int
@@ -91,7 +93,10 @@ class Changes(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """All matching changes up to this index have been sent. To resume, pass it as `after`."""
+    """All matching changes up to this index have been sent. To resume, pass it as `after`. An entry with about 2 MiB of changes
+    or more spans several messages, and only the last one advances this to its index. So after resuming, skip the changes whose
+    `index` and `item` you have seen.
+    """
     digest: _builtins.bytes
     """The chain digest at `index`."""
     now_ns: _builtins.int
@@ -143,15 +148,17 @@ class Change(_message.Message):
     index: _builtins.int
     """The index of its log entry."""
     item: _builtins.int
-    """Its position within the entry."""
+    """Its position among the changes of that entry."""
     time_ns: _builtins.int
     """When it was logged, in nanoseconds since 1970."""
     op: _builtins.str
     """Its name in meta.proto or raft.proto, such as "mkdir", "unlink" or "commit_slices"."""
     volume: _builtins.str
-    """The name of the volume. Empty if it concerns none."""
+    """The name of the volume. Empty if it concerns none, and "#ID" if the volume no longer exists."""
     path: _builtins.str
-    """The file's path at that time, with a leading "/". Empty if there is none, or it is unknown or hidden from the caller."""
+    """The file's path at that time, with a leading "/". Empty if there is none, or it is unknown or hidden from the caller.
+    An operation that names only an inode, such as a write, may have the file's current name.
+    """
     raw_path: _builtins.bytes
     """Replaces `path` if that is not UTF-8."""
     new_path: _builtins.str
@@ -173,7 +180,7 @@ class Change(_message.Message):
     errno: _builtins.int
     """The Linux errno, or 0 for success."""
     unchanged: _builtins.bool
-    """Whether it changed nothing, because it had already taken effect."""
+    """Whether it changed nothing, because it had already taken effect or there was nothing to do."""
     details_json: _builtins.str
     """The operation's other fields, as a JSON object."""
     def __init__(
@@ -837,7 +844,7 @@ class MirrorStatusReply(_message.Message):
     silent_ms: _builtins.int
     """The time since the last contact with the source."""
     trouble: _builtins.str
-    """Why the mirror does not follow its source, or a former source is not fenced. Empty if all is well."""
+    """Why the mirror does not follow its source, a former source is not fenced, or a switchover waits. Empty if all is well."""
     halted: _builtins.bool
     """Whether the mirror has stopped following permanently."""
     needs_copy: _builtins.bool

@@ -293,8 +293,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
                 volume, page if tenant is None else tenant.accounts(volume.name, page), call, requested_path(request)
             )
             # A session does not get the quotas of directories whose paths are hidden from it.
-            if shown := [one for one in found if one.kind or one.path or tenant is None or not tenant.is_session]:
-                yield admin_pb2.QuotaPage(quotas=shown)
+            shown = [one for one in found if one.kind or one.path or tenant is None or not tenant.is_session]
+            for start in range(0, len(shown), quota_accounts.PER_MESSAGE):
+                yield admin_pb2.QuotaPage(quotas=shown[start : start + quota_accounts.PER_MESSAGE])
         accounts = [quota_accounts.account(self._txn, volume, *owner) for owner in owners]
         if own := [one for one in accounts if request.all or one.held.limits is not None]:
             yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, own, call))

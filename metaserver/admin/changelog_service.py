@@ -38,7 +38,10 @@ READERS_MAX: Final = 64
 READERS_RESERVED: Final = 16  # of them, for mirrors and administrators
 HEARTBEAT_S: Final = 1.0
 GATHER_S: Final = 0.02
-_CHANGES_MAX: Final = 500
+#: A message of Watch ends with the entry that brings it to the first size, or within an entry at the second. By default, gRPC
+#: clients refuse more than 4 MiB, and could never get past such a message.
+_MESSAGE_BYTES: Final = 64 << 10
+_MESSAGE_BYTES_MAX: Final = 2 << 20
 
 #: A tenant's name and the place of its token; None for a mirror or an administrator.
 _Reader = tuple[str, bytes] | None
@@ -123,10 +126,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     @streaming
     async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
-        if (
-            request.once or request.from_now or requested_path(request)
-        ):  # this node must have what the reader's Sync has collected
-            await self._current()
+        if request.once or request.from_now or requested_path(request):
+            await self._current()  # this node must have what the reader's Sync has collected
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         await self._require_own_position(request, wanted.volume, log)
         describer = Describer(self._txn, log.history, PastPaths(self._txn, log.history, call.entries_max), wanted)
@@ -143,15 +144,21 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                 yield self._changes([], after, digest)
                 continue
             found: list[changelog_pb2.Change] = []
+            size = 0
             async for record in paced(piece.decode().records):
                 if until is not None and record.index > until:
                     yield self._changes(found, after, digest)
                     return
-                found += [change async for change in describer.changes(record)]
+                async for change in describer.changes(record):
+                    if size >= _MESSAGE_BYTES_MAX:
+                        yield self._changes(found, after, digest)
+                        found, size = [], 0
+                    found.append(change)
+                    size += change.ByteSize()
                 after, digest = record.index, record.digest
-                if len(found) >= _CHANGES_MAX:
+                if size >= _MESSAGE_BYTES:
                     yield self._changes(found, after, digest)
-                    found = []
+                    found, size = [], 0
             yield self._changes(found, after, digest)
             if until is not None and after >= until:
                 return

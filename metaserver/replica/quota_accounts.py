@@ -25,6 +25,8 @@ from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, text_names
 
 PAGE: Final = 500
+#: A path and its raw twin take up to 16 KiB, and by default gRPC clients refuse messages above 4 MiB.
+PER_MESSAGE: Final = 200
 GRACE_S: Final = 7 * 24 * 3600
 _NS: Final = 1_000_000_000
 _OWNERS: Final = {ops.QUOTA_USER: keys.USER, ops.QUOTA_GROUP: keys.GROUP}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from itertools import pairwise
 
 import grpc
 import pytest
@@ -12,12 +13,15 @@ import pytest
 from keelfs.admin_client import AdminClient
 from keelfs.changes import Changes, Position
 from keelfs.cli.commands.quota import describe
+from keelfs.core import entry as ops
+from keelfs.core import reads
 from keelfs.core.access.grant import Mode
+from keelfs.core.model import Limits
 from keelfs.metaserver.admin.call_rules import RULES
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
-from keelfs.protos import admin_pb2, meta_pb2, text_names
+from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, meta_pb2, text_names
 from tests.kit.servers.granted import secured
-from tests.kit.servers.stream_peer import ino_of, serving
+from tests.kit.servers.stream_peer import channel, ino_of, serving
 from tests.unit.metaserver.admin_calls import refused
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -329,3 +333,25 @@ async def test_statfs_shows_only_the_quotas_of_users_as_whom_the_grant_can_write
         assert await limits("listed", users=(1,), groups=(1,)) == [10, 0]
         assert await limits("squashed", users=(1,), groups=(1,), squash=True) == [10, 10]
         assert await limits("reader", mode=Mode.READ_ONLY) == [0, 0]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("method", ["Admin.ListQuotas", "Changelog.Watch"])
+async def test_long_paths_that_are_not_utf8_fit_the_default_message_size_of_grpc(tmp_path, method):
+    async with serving(tmp_path) as harness, channel(harness.admin, None) as opened:
+        peer, deep, count = await harness.peer(), 0, 300
+        for _ in range(15):
+            deep = await mkdir(peer, b"\xff" * 255, deep)
+        inodes = [await mkdir(peer, b"%d" % number, deep) for number in range(count)]
+        store, writes = harness.server.store, harness.server.leader_state.writes
+        after, volume = store.index_applied, reads.volume_by_name(store, "vol").id
+        await asyncio.gather(*[writes.call(ops.SetQuota(volume, ops.QUOTA_DIRECTORY, ino, Limits(inodes=9))) for ino in inodes])
+        if method == "Admin.ListQuotas":
+            pages = admin_pb2_grpc.AdminStub(opened).ListQuotas(admin_pb2.ListQuotasRequest(volume="vol"))
+            assert sorted([quota.number async for page in pages for quota in page.quotas]) == sorted(inodes)
+            return
+        request = changelog_pb2.WatchRequest(after=after, once=True, effective_only=True)
+        pages = [page async for page in changelog_pb2_grpc.ChangelogStub(opened).Watch(request)]
+        assert [change.inode for page in pages for change in page.changes] == inodes
+        assert any(change.index > page.index for page in pages for change in page.changes), "no entry was split"
+        assert all(change.index > page.index for page, later in pairwise(pages) for change in later.changes)
