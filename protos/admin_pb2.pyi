@@ -419,7 +419,7 @@ class QuotaAccount(_message.Message):
     groups.
     """
     path: _builtins.str
-    """The path of the directory, used if `number` is 0. Empty or "/" means the volume's root."""
+    """For QUOTA_KIND_DIRECTORY, the path, used if `number` is 0. Empty or "/" means the volume's root."""
     raw_path: _builtins.bytes
     """Replaces `path` if that is not UTF-8."""
     def __init__(
@@ -455,7 +455,7 @@ class Limits(_message.Message):
     bytes: _builtins.int
     """The hard limit on space. 0 means no limit."""
     inodes: _builtins.int
-    """The hard limit on files and directories. If 0, it is derived from `bytes`, if that is set."""
+    """The hard limit on files and directories. 0 means 8,192 plus one for each 4 KiB of `bytes`, or no limit without `bytes`."""
     soft_bytes: _builtins.int
     """The soft limit on space. 0 means no limit."""
     soft_inodes: _builtins.int
@@ -532,7 +532,7 @@ class Quota(_message.Message):
     soft_exceeded_since_ns: _builtins.int
     """Since when a soft limit has been exceeded, or 0 if none is."""
     grace_left_s: _builtins.int
-    """The rest of the grace period. Once it is negative, the usage may not grow."""
+    """While a soft limit is exceeded, the rest of the grace period. Once it is negative, the usage may not grow."""
     trash_bytes_used: _builtins.int
     """The size of what the trash keeps for this account. Set only with limits."""
     trash_inodes_used: _builtins.int
@@ -605,7 +605,7 @@ class SetQuotaRequest(_message.Message):
     bytes: _builtins.int
     """The hard limit on space. 0 means no limit."""
     inodes: _builtins.int
-    """The hard limit on files and directories. If 0, it is derived from `bytes`, if that is set."""
+    """The hard limit on files and directories. 0 means 8,192 plus one for each 4 KiB of `bytes`, or no limit without `bytes`."""
     soft_bytes: _builtins.int
     """The soft limit on space. 0 means no limit."""
     soft_inodes: _builtins.int
@@ -1764,7 +1764,7 @@ class SetJunctionReply(_message.Message):
 
     HIDDEN_PROTECTION_FIELD_NUMBER: _builtins.int
     hidden_protection: _builtins.str
-    """Which of the directory's own protection the junction hides, in words. Empty if none."""
+    """Describes the directory's protection that the junction hides. Empty if there is none."""
     def __init__(
         self,
         *,
@@ -2756,7 +2756,7 @@ class SlicesInUsePiece(_message.Message):
     ino: _builtins.int
     """The inode number up to which chunks have been read, to show the progress."""
     next_ino: _builtins.int
-    """An upper bound of all inode numbers."""
+    """An upper bound on all inode numbers."""
     source_index: _builtins.int
     """At a mirror, the index of the source's last record in this state."""
     source_ns: _builtins.int
@@ -3517,7 +3517,7 @@ class AbortMoveRequest(_message.Message):
     volume: _builtins.str
     """The name of the volume."""
     force: _builtins.bool
-    """Make a volume that has already arrived stop waiting for its source."""
+    """If the volume has already arrived, finish the move without waiting for its source."""
     def __init__(
         self,
         *,

@@ -440,7 +440,7 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListQuotas(self, request, context):
-        """ListQuotas lists a volume's accounts that have limits, as far as the caller may see them.
+        """ListQuotas lists a volume's accounts that have limits of their own and that the caller may see.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

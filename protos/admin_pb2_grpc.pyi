@@ -64,7 +64,7 @@ class AdminStub:
     GetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QuotaAccount, _admin_pb2.Quota]
     """GetQuota returns the usage and limits of a directory, user or group."""
     ListQuotas: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]
-    """ListQuotas lists a volume's accounts that have limits, as far as the caller may see them."""
+    """ListQuotas lists a volume's accounts that have limits of their own and that the caller may see."""
     Summary: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]
     """Summary returns the usage below a directory, with its largest children."""
     Scan: _grpc.UnaryStreamMultiCallable[_scan_pb2.ScanRequest, _scan_pb2.ScanPiece]
@@ -210,7 +210,7 @@ class AdminAsyncStub(AdminStub):
     GetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.QuotaAccount, _admin_pb2.Quota]  # type: ignore[assignment]
     """GetQuota returns the usage and limits of a directory, user or group."""
     ListQuotas: _aio.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]  # type: ignore[assignment]
-    """ListQuotas lists a volume's accounts that have limits, as far as the caller may see them."""
+    """ListQuotas lists a volume's accounts that have limits of their own and that the caller may see."""
     Summary: _aio.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]  # type: ignore[assignment]
     """Summary returns the usage below a directory, with its largest children."""
     Scan: _aio.UnaryStreamMultiCallable[_scan_pb2.ScanRequest, _scan_pb2.ScanPiece]  # type: ignore[assignment]
@@ -401,7 +401,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListQuotasRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.QuotaPage], _abc.AsyncIterator[_admin_pb2.QuotaPage]]:
-        """ListQuotas lists a volume's accounts that have limits, as far as the caller may see them."""
+        """ListQuotas lists a volume's accounts that have limits of their own and that the caller may see."""
 
     @_abc_1.abstractmethod
     def Summary(

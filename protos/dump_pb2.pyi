@@ -54,7 +54,7 @@ class Header(_message.Message):
     now_ns: _builtins.int
     """When the dump was made."""
     nodes_max: _builtins.int
-    """An upper bound of the number of nodes."""
+    """An upper bound on the number of nodes."""
     release: _builtins.str
     """The release that wrote the dump, for information only."""
     @_builtins.property
@@ -63,7 +63,7 @@ class Header(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What a dumped subdirectory had only from the directories above it."""
+        """Describes the protection that a dumped subdirectory loses, because it came from the directories above."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class Origin(_message.Message):
     prefix: _builtins.str
     """The prefix of the objects' keys."""
     last: _builtins.int
-    """An upper bound of n."""
+    """An upper bound on n."""
     borrowed: _builtins.bool
     """Whether another volume owns the objects."""
     uuid: _builtins.str
@@ -300,7 +300,7 @@ class Limits(_message.Message):
     bytes: _builtins.int
     """The hard limit on space. 0 means no limit."""
     inodes: _builtins.int
-    """The hard limit on files and directories. If 0, it is derived from `bytes`, if that is set."""
+    """The hard limit on files and directories. 0 means 8,192 plus one for each 4 KiB of `bytes`, or no limit without `bytes`."""
     soft_bytes: _builtins.int
     """The soft limit on space. 0 means no limit."""
     soft_inodes: _builtins.int
@@ -537,7 +537,7 @@ class End(_message.Message):
     bytes: _builtins.int
     """The size of the files."""
     files: _builtins.int
-    """The number of files."""
+    """The number of files other than directories."""
     directories: _builtins.int
     """The number of directories."""
     def __init__(

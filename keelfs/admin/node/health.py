@@ -125,9 +125,8 @@ def _of_group(view: ClusterView) -> Iterator[Problem]:
     for text in leader.schedules_overdue:
         yield Problem(ProblemKind.SCHEDULE_OVERDUE, "", text, "the leader keeps trying", Level.OK)
     if view.backups is not None:
-        if not (
-            view.backups.status.intended_store and leader.evidence.mirror.unfinished
-        ):  # the switchover's finding covers them
+        # The finding about an unfinished switchover covers its backups.
+        if not (view.backups.status.intended_store and leader.evidence.mirror.unfinished):
             yield from protection.problems(view.backups)
         yield from mirror_health.at_source(view.mirrors)
     if leader.evidence.rival:

@@ -92,7 +92,7 @@ async def test_a_mirror_that_cannot_reach_the_source_reports_through_the_middle_
         known = source.server.leader_state.followed_by.progress
         await until(lambda: {one.cluster: one.index for one in known()}.get(last.server.cluster_id, 0) >= wanted)
         assert last.server.leader_state.reports.trouble  # of the source itself
-        request = changelog_pb2.ReportRequest(cluster="c", admins="a:1", index=1, now_ns=1, source_cluster="another admins")
+        request = changelog_pb2.ReportRequest(cluster="c", admins="a:1", index=1, now_ns=1, source_cluster="another source")
         async with mirror_stub(middle) as stub:
             with pytest.raises(grpc.aio.AioRpcError, match="a mirror itself"):
                 await stub.Report(request)
