@@ -604,7 +604,8 @@ def _text(raw: bytes) -> str:
 
 # A result is a presence mask, then the present fields in this order. An inode is its number, a length, and its value.
 _HEAD: Final = struct.Struct(">BH")
-_ERROR: Final = struct.Struct(">IH")
+_ERRNO: Final = struct.Struct(">I")
+_DETAIL_LENGTH: Final = struct.Struct(">H")
 _INO: Final = struct.Struct(">QB")
 _NUMBERS: Final = struct.Struct(">QQ")
 _INODE_FIELDS: Final = (1, 2, 4, 8)
@@ -616,10 +617,10 @@ _ino_pack: Final = _INO.pack
 
 
 def encode_result(result: Result) -> bytes:
+    """Encode a result. A refusal keeps only its errno: a release that rewords the message must still write the same bytes."""
     errno, detail, inode, parent, parent2, other, existed, first, count = result[:9]
     if errno:
-        text = detail.encode("utf-8", "replace")[:1024]
-        return _HEAD.pack(VERSION, _HAS_ERROR) + _ERROR.pack(errno, len(text)) + text
+        return _HEAD.pack(VERSION, _HAS_ERROR) + _ERRNO.pack(errno)
     mask = _EXISTED if existed else 0
     body = b""
     bit = 1
@@ -634,7 +635,7 @@ def encode_result(result: Result) -> bytes:
         body += _NUMBERS.pack(first, count)
     if detail:
         mask |= _HAS_DETAIL
-        body += _ERROR.pack(0, len(text := detail.encode())) + text
+        body += _DETAIL_LENGTH.pack(len(text := detail.encode())) + text
     return _HEAD.pack(VERSION, mask) + body
 
 
@@ -651,11 +652,7 @@ def _decode_result(value: bytes) -> Result:
     if version != VERSION:
         raise _corrupt("result", value)
     if mask & _HAS_ERROR:
-        errno, length = _ERROR.unpack_from(value, at)
-        at += _ERROR.size
-        if len(value) != at + length:
-            raise _corrupt("result", value)
-        return Result(errno, value[at:].decode("utf-8", "replace"))
+        return Result(_ERRNO.unpack(value[at:])[0])
     inodes: list[Inode | None] = []
     for bit in _INODE_FIELDS:
         if not mask & bit:
@@ -671,8 +668,8 @@ def _decode_result(value: bytes) -> Result:
         at += _NUMBERS.size
     detail = ""
     if mask & _HAS_DETAIL:
-        detail = value[at + _ERROR.size :].decode()
-        at += _ERROR.size + _ERROR.unpack_from(value, at)[1]
+        detail = value[at + _DETAIL_LENGTH.size :].decode()
+        at += _DETAIL_LENGTH.size + _DETAIL_LENGTH.unpack_from(value, at)[0]
     if at != len(value):
         raise _corrupt("result", value)
     inode, parent, parent2, other = inodes

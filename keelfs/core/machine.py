@@ -161,11 +161,10 @@ def _singly(txn: WriteTxn, entry: Entry, fence: _Fence, held: quarantine.Quarant
             buffer.replay()
             results.append(result)
         except DETERMINISTIC as error:
-            reason = quarantine.reason_of(item.op, error)
             if held is None and volume not in (volumes.CLUSTER, volumes.NEW):
-                held = quarantine.Quarantine(entry.index, times[1], reason)
+                held = quarantine.Quarantine(entry.index, times[1], item.op.declared.kind)
                 txn.put(keys.quarantine(volume), quarantine.encode(held))
-            results.append(_give_up(txn, version, times, item, reason))
+            results.append(_give_up(txn, version, times, item, quarantine.describe_failure(item.op, error)))
     return results
 
 

@@ -6,8 +6,8 @@ Rules
  - An operation that fails on damage, or by a bug, changes nothing. The same entry puts its volume into quarantine, so all
    replicas refuse the same changes from then on. If only one replica fails, its state differs from the others', which the chain
    digest detects.
- - The reason has to be the same text on all replicas. For exceptions of Python itself it is only the type, because messages
-   depend on the version.
+ - The reason is only the kind of the operation, because replicas of different releases must store the same bytes. The
+   exception is in the operation's answer and in the server's log.
  - Opening and closing sessions, locks, repairs, and destroying the volume are still allowed. All other changes are refused with
    EROFS.
  - A repair ends the quarantine when the check finds nothing else (repair/volumes.py).
@@ -67,12 +67,12 @@ def all_quarantines(txn: ReadTxn) -> Iterator[tuple[int, Quarantine]]:
 def _read(value: bytes) -> Quarantine:
     try:
         return decode(value)
-    except CorruptState as damage:
-        return Quarantine(0, 0, str(damage))
+    except CorruptState:
+        return Quarantine(0, 0, "an unknown operation")
 
 
-def reason_of(op: entry.Op, error: BaseException) -> str:
-    """A description of the failure that is the same on all replicas."""
+def describe_failure(op: entry.Op, error: BaseException) -> str:
+    """Describe a failure for the answer to its operation."""
     text = f"{type(op).__name__}: {type(error).__name__}"
     if isinstance(error, CorruptState):
         text = f"{type(op).__name__}: {error}"
@@ -82,5 +82,6 @@ def reason_of(op: entry.Op, error: BaseException) -> str:
 def text(volume: int, held: Quarantine) -> str:
     """The message for users, with the remedy."""
     return (
-        f"volume {volume} is damaged and read-only (entry {held.index}: {held.reason}); repair it with `keelfs fsck --repair`"
+        f"volume {volume} is damaged and read-only ({held.reason} failed in entry {held.index}); "
+        "repair it with `keelfs fsck --repair`"
     )

@@ -18,7 +18,8 @@ class Result(NamedTuple):
     """The result of an operation. If `errno` is not 0, only `detail` is set besides. Each operation's module says which fields
     it sets.
 
-    detail    of a clone or a rename that succeeded: its encoded Losses (inode/protection.py)
+    detail    of a refusal: its message; not stored, so only the first answer has it
+              of a clone or a rename that succeeded: its encoded Losses (inode/protection.py)
     inode     the inode that the operation concerns, after the operation
     parent    the directory of the (first) name, after the operation
     parent2   rename: the target directory, if it is another one

@@ -73,7 +73,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool, only: Sequence[str] = ()) -> 
         emit_json(facts)
         return
     damage = facts.pop("quarantine")
-    facts["state"] = "writable" if damage is None else f"damaged and read-only ({damage}); see: keelfs fsck --repair"
+    facts["state"] = "writable" if damage is None else f"damaged and read-only ({damage} failed); see: keelfs fsck --repair"
     if owner := facts["settings"].pop("store_lost", ""):
         facts["state"] = f"read-only, because its store belongs to {owner}; see: keelfs volume claim"
     sizes = {"bytes_used", "trash_bytes", "capacity_bytes", "block_bytes", "inline_bytes"}

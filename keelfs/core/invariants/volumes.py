@@ -17,7 +17,7 @@ def check(state: State) -> Iterator[Violation]:
     for key, value in state.pairs(keys.QUARANTINE):
         number, held = keys.short_at(key, 1), quarantine.decode(value)
         name = state.volumes[number].name if number in state.volumes else str(number)
-        yield Violation(44, f"volume {name!r} is read-only since entry {held.index}: {held.reason}", volume=number)
+        yield Violation(44, f"volume {name!r} is read-only since entry {held.index}: {held.reason} failed", volume=number)
 
 
 def _ledgers(state: State) -> Iterator[Violation]:

@@ -54,7 +54,7 @@ def inodes(draw: st.DrawFn) -> Inode:
 INODES = inodes()
 # Not `st.builds`: it would also fill the fields that have defaults, which are not stored.
 RESULTS = st.one_of(
-    st.tuples(st.integers(1, 200), TEXT),
+    st.tuples(st.integers(1, 200)),
     st.tuples(st.just(0), st.just(""), *[st.none() | INODES] * 4, st.booleans(), U64, U64),
 ).map(lambda fields: Result(*fields))
 

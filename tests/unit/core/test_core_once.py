@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -60,11 +63,12 @@ def test_resent_items_change_nothing_and_get_the_first_result(budget: Budget) ->
         first = {}
         for seq, op in enumerate(wanted, start=1):
             first[seq] = once.apply(Item(once.session, seq, 0, op))[0]
+        stored = {seq: e.Result(result.errno) if result.errno else result for seq, result in first.items()}
         for seq, op in enumerate(wanted, start=1):
             resent = data.draw(st.lists(st.integers(1, seq), max_size=3))
             items = [Item(again.session, seq, 0, op), *[Item(again.session, old, 0, wanted[old - 1]) for old in resent]]
             results = again.apply(*items)
-            assert results == [first[seq], *[first[old]._replace(again=True, former_parent=0) for old in resent]]
+            assert results == [first[seq], *[stored[old]._replace(again=True, former_parent=0) for old in resent]]
         assert once.txn.data == again.txn.data
         assert invariants.check(once.txn) == []
 
@@ -237,3 +241,20 @@ def test_a_change_under_a_lease_keeps_its_time_unless_that_is_in_the_future_or_t
     assert made.inode is not None
     assert made.inode.mtime_ns == (now_ns - ago_ns if kept else now_ns)
     assert machine.last_time(world.txn) == now_ns
+
+
+@pytest.mark.parametrize("failure", [partial(FsError, errno.EEXIST), CorruptState], ids=["refusal", "damage"])
+def test_rewording_an_error_does_not_change_the_state(
+    monkeypatch: pytest.MonkeyPatch, failure: Callable[[str], Exception]
+) -> None:
+    """Otherwise replicas of two releases would diverge, and a release could not replay the backups of the previous one."""
+
+    def state_after(message: str) -> dict[bytes, bytes]:
+        monkeypatch.setitem(machine.OPS, e.MkDir, machine.OPS[e.MkDir]._replace(apply=Mock(side_effect=failure(message))))
+        world = World(txn=DictTxn())
+        item = Item(world.session, 1, 0, e.MkDir(world.root, b"d", 0o755, 0, ROOT))
+        (result,) = machine.contain(world.txn, Entry(100, 0, (item,), volume=world.volume))
+        assert message in result.detail
+        return world.txn.data
+
+    assert state_after("one wording") == state_after("another wording")

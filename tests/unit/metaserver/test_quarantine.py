@@ -108,7 +108,7 @@ def test_a_damaged_volume_becomes_read_only_and_the_others_go_on(cluster: Cluste
     assert not cluster.do(TWO, cluster.create(TWO, b"free"))[0].errno
     held = dict(quarantine.all_quarantines(cluster.stores[0]))
     assert held.keys() == {ONE}
-    assert "Unlink" in held[ONE].reason
+    assert held[ONE].reason == "unlink"
     assert [name for name, *_ in reads.readdir(cluster.stores[0], cluster.roots[ONE], 0, 10).entries] == [
         b"lost",
         b"whole",
