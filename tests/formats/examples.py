@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.formats import history, objects, proto_changes, servers
+from tests.formats import history, objects, proto_changes, servers, takeover
 from tests.kit.repository import ROOT
 
 RELEASES = Path(__file__).with_name("releases")
@@ -31,6 +31,9 @@ READERS = {
     "other objects": objects.read_others,
     "experimental objects": objects.read_reference,
     "node files": servers.read_node_files,
+    "setup files": servers.read_setup_files,
+    "archive notes": history.read_notes,
+    "takeover records": takeover.read,
     "operations": history.read_stable,
     "experimental operations": history.read_all,
     "node": servers.read_node,
@@ -83,9 +86,10 @@ def generate(release: Path, changelog: Path = ROOT / "CHANGELOG.md") -> None:
         objects.write()
         history.write()
         servers.write()
+        takeover.write()
         DESCRIPTORS.write_bytes(proto_changes.current().SerializeToString())
         release.mkdir(parents=True, exist_ok=True)
-        subprocess.run(["tar", "-czf", release / "files.tar.gz", "--owner=0", "--group=0", "--exclude=./tmp", "."], check=True)
+        subprocess.run(["tar", "-cSzf", release / "files.tar.gz", "--owner=0", "--group=0", "--exclude=./tmp", "."], check=True)
     contents = {example: read(release, example) for example in READERS}
     (release / "expected.json").write_text(json.dumps(contents, indent=1, sort_keys=True) + "\n")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -31,6 +32,19 @@ def write() -> None:
         Path("history/stable_until_ns").write_text(str(log.wall_ns))
         script.record_experimental(log)
         log.upload()
+    archive = open_archive()
+    archive.store.put("broken", [b"noise"])
+    os.utime("history/broken", (1_700_000_000,) * 2)  # the note has this time, and tar keeps only whole seconds
+    archive.damaged.update(archive.store.list("broken"))
+    archive.save_damaged(1)
+    assert archive.end("cluster", "a reason")
+
+
+def read_notes() -> dict[str, Any]:
+    archive = open_archive()
+    archive.load_damaged(1)
+    (damaged,) = archive.damaged
+    return {"damaged": damaged.key, "ended": archive.ending()}
 
 
 @contextmanager
@@ -52,8 +66,8 @@ def read_all(until_ns: int = 0) -> dict[str, Any]:
             "entries": state.index_applied,
             "state": hashlib.sha256(repr(list(state.full_scan())).encode()).hexdigest(),
             "days of use": [max(use_pages.decode(page)) for _, page in state.scan(keys.USE_PAGE)],
+            "refusals": [result.errno for result in results if result.errno],
             # The script plants these records, so the replay only copies them.
-            "refusals": [[result.errno, result.detail] for result in results if result.errno],
             "quarantines": list(quarantine.all_quarantines(state)),
             "backlogs": [codec.decode_backlog(value) for _, value in state.scan(keys.BACKLOG)],
         }

@@ -30,19 +30,20 @@ from tests.kit.repository import ROOT
 
 #: Prefixes of the sites' names, by the reason why no example has their bytes.
 EXEMPT = {
-    "memory, protocols, the kernel's structures, and the disk cache, which any release may change": (
-        *("fuseclient/", "keelfs/client/", "raft/peer/peer_wire.py", "raft/peer/peer_connection.py"),
+    "memory, temporary files, protocols, the kernel's structures, and the disk cache": (
+        *(f"fuseclient/kernel/{name}.py" for name in ("file_attributes", "protocol", "replies")),
+        *("fuseclient/passthrough/broker.py", "fuseclient/takeover/driver.py", "fuseclient/takeover/holder.py"),
+        *("keelfs/client/", "raft/peer/peer_wire.py", "raft/peer/peer_connection.py"),
         *(f"keelfs/{folder}/" for folder in ("admin/doctor", "admin/fsck", "admin/mounting", "base", "fsspec", "gateway")),
         *(f"metaserver/{folder}/" for folder in ("port", "serving", "session")),
-        *("keelfs/objects/cloud/gcs.py", "keelfs/objects/garbage.py", "protos/attr_layout.py", "protos/framing.py"),
+        *("keelfs/objects/cloud/gcs.py", "keelfs/objects/garbage.py", "protos/attr_layout.py:STAMPED:", "protos/framing.py"),
         *("metaserver/copy_guard.py:_STATX", "metaserver/data/cache_groups.py", "metaserver/mirror/source_holds.py"),
         *("metaserver/replica/state_reader.py", "metaserver/store/spool.py"),
     ),
     "LMDB defines these": ("metaserver/store/page_walk.py",),
     "both orders give the same bytes": (
         *("keelfs/objects/inline.py:_FOOTER:", "keelfs/core/cluster/catalog.py:decode_group:"),
-        "keelfs/core/lock/locks.py:owners:",
-        *("keelfs/objects/cipher.py:encrypt:", "keelfs/objects/cipher.py:decrypt:"),  # stored data has only the nonce 0 here
+        *("keelfs/core/lock/locks.py:owners:", "fuseclient/takeover/tree_notes.py:_BITMAP:"),
     ),
     "these only look up or read a record, whose layout another site defines": (
         *(f"keelfs/core/codec.py:{name}:" for name in ("_file_unpack", "decode_inodes", "inode_parent", "parent_of_account")),

@@ -26,7 +26,7 @@ _BOOKKEEPING = (keys.TIME, keys.RESULT, keys.SESSION_ACKED, keys.CLOCK_STEPS)
 
 
 class Recorder:
-    """Logs each operation as an entry of its own, and requires that it changes the state."""
+    """Logs each operation as an entry of its own, and requires that it changes the state or gets the expected refusal."""
 
     def __init__(self, directory: Path, archive: Archive) -> None:
         directory.mkdir(parents=True)
@@ -62,13 +62,13 @@ class Recorder:
         """Log a repair, to get a record that would otherwise take damage or thousands of operations."""
         self.serve(ops.Repair((KeyChange(key, repair.digest(self.state.get(key)), value),)))
 
-    def append(self, item: ops.Item, request: bytes | None, volume: int) -> ops.Result:
+    def append(self, item: ops.Item, request: bytes | None, volume: int, refusal: int = 0) -> ops.Result:
         self.now_ns += 10**9
         before = self._contents()
         payload = log_format.encode_payload(self.now_ns, [(item, request)], volume, wall_ns=self.wall_ns)
         (result,) = self._applier.apply(self.state.index_applied + 1, 1, payload, None)
-        assert not result.errno, f"{item.op} gave {result}"
-        assert self._contents() != before, f"{item.op} changed nothing"
+        assert result.errno == refusal, f"{item.op} gave {result}"
+        assert refusal or self._contents() != before, f"{item.op} changed nothing"
         return result
 
     def _contents(self) -> list[tuple[bytes, bytes]]:
@@ -98,11 +98,11 @@ class Session:
         self.id = log.serve(ops.OpenSession(volume, self.root, b"secret", "laptop", identity, **options)).first
         self.seq = 0
 
-    def send(self, **fields: Any) -> ops.Result:
+    def send(self, refusal: int = 0, **fields: Any) -> ops.Result:
         self.seq += 1
         request = meta_pb2.Request(seq=self.seq, **fields).SerializeToString()
         item = ops.Item(self.id, self.seq, max(self.seq - 3, 0), wire.decode_change(request)[0])
-        return self._log.append(item, request, self.volume)
+        return self._log.append(item, request, self.volume, refusal)
 
     def mkdir(self, name: bytes, parent: int = 0) -> int:
         return self.send(mkdir={"parent": parent or self.root, "name": name, "mode": 0o777}).inode.ino

@@ -37,6 +37,7 @@ def record_stable(log: Recorder) -> None:
     mount = Session(log, reads.volume_by_name(log.state, "main").id)
     for steps in (_quotas, _names, _attributes, _data, _journal, _locks, _receipts, _clones, _snapshots, _removals, _load):
         steps(log, mount)
+    _refusals(Session(log, mount.volume))
     _plant_rare_records(log, mount)
 
 
@@ -239,6 +240,17 @@ def _load(log: Recorder, mount: Session) -> None:
         pass
 
 
+def _refusals(mount: Session) -> None:
+    file = mount.create(b"file", top := mount.mkdir(b"refusals"))
+    mount.send(errno.EEXIST, mkdir={"parent": top, "name": b"file"})
+    mount.send(errno.ENOENT, unlink={"parent": top, "name": b"missing"})
+    mount.send(errno.ENOTDIR, rmdir={"parent": top, "name": b"file"})
+    mount.send(errno.EISDIR, unlink={"parent": mount.root, "name": b"refusals"})
+    mount.send(errno.ENOTEMPTY, rmdir={"parent": mount.root, "name": b"refusals"})
+    mount.send(errno.EPERM, setattr={"ino": file, "valid": ops.SetAttrValid.MODE, "cred": {"uid": 1002}})
+    mount.send(errno.ECANCELED, mkdir={"parent": top, "name": b"dependent"}, at_ns=1, after=mount.seq)
+
+
 def _plant_rare_records(log: Recorder, mount: Session) -> None:
     top = reads.getattr(log.state, mount.mkdir(b"long cookies"))
     log.plant(keys.inode(top.ino), codec.encode_inode(top._replace(next_cookie=1 << 33)))
@@ -247,6 +259,5 @@ def _plant_rare_records(log: Recorder, mount: Session) -> None:
     log.plant(keys.backlog(file), codec.encode_backlog(mount.root, again=False))
     log.serve(ops.Recharge(file))
     log.plant(keys.backlog(file), codec.encode_backlog(mount.root, again=True))
-    log.plant(keys.result(mount.id, mount.seq), codec.encode_result(ops.Result(errno.EEXIST, "a reason")))
     damaged = log.serve(_new_volume("damaged")).first
-    log.plant(keys.quarantine(damaged), quarantine.encode(quarantine.Quarantine(77, log.wall_ns, "a reason")))
+    log.plant(keys.quarantine(damaged), quarantine.encode(quarantine.Quarantine(77, log.wall_ns, "unlink")))

@@ -14,7 +14,7 @@ import keelfs
 from keelfs import changes
 from keelfs.admin.backup import cluster_restore, source
 from keelfs.admin.dump import dump_file, volume_load
-from keelfs.admin.node import image_download, node_directory, node_settings
+from keelfs.admin.node import group_directory, image_download, local_plan, node_directory, node_settings
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.volume import formatting
 from keelfs.admin_client import AdminClient
@@ -24,6 +24,7 @@ from keelfs.metaserver import copy_guard
 from keelfs.metaserver.activity.history import FILE_NAME as USAGE_FILE
 from keelfs.metaserver.activity.history import _sound_blocks, unpacked
 from keelfs.metaserver.config import LOG_SEGMENT_MIN
+from keelfs.metaserver.groups import mirror_nodes
 from keelfs.metaserver.replica import waivers
 from keelfs.metaserver.store import marks
 from keelfs.objects.encryption import Encryption
@@ -38,7 +39,7 @@ from tests.kit.servers.stream_peer import serving
 STORE = "file:///proc/self/cwd/store"
 KEY = bytes(range(64, 96))
 KEY_FILE = Path("key")
-NODE, SINGLE = Path("node"), Path("single")
+NODE, SINGLE, SETUP = Path("node"), Path("single"), Path("setup")
 
 
 class RunningServer(NamedTuple):
@@ -56,6 +57,7 @@ def running(directory: Path) -> Iterator[RunningServer]:
     (port,) = free_ports(1, 3)
     listen, admin, peer = (f"127.0.0.1:{port + offset}" for offset in range(3))
     config = {"listen": listen, "admin": admin, "log_segment_bytes": LOG_SEGMENT_MIN, "reserve_bytes": 0}
+    config["changelog_keep_s"] = 0  # or the example's records would expire after a week
     if settings := node_settings.read(directory):
         config |= {"name": settings.name, "peer_listen": peer}
     stack = AsyncExitStack()
@@ -96,6 +98,28 @@ def write() -> None:
     for directory in (NODE, SINGLE):
         (directory / copy_guard.FILE_NAME).unlink()
         (directory / "state/ballast").unlink(missing_ok=True)  # megabytes of zeros
+        (directory / "state/lock.mdb").unlink()  # its layout depends on the C library
+    _write_setup_files()
+
+
+def _write_setup_files() -> None:
+    """Write the plans of `keelfs up`, and what a node keeps about a further Raft group."""
+    for name, nodes in (("one", 1), ("three", 3)):
+        (SETUP / name).mkdir(parents=True)
+        local_plan.plan(Path("/proc/self/cwd", SETUP, name), nodes)
+    group_directory.want(SETUP, 3)
+    group_directory.note_start(SETUP, 2)
+    group_directory.path(SETUP, 2).mkdir(parents=True)
+    mirror_nodes.write(group_directory.path(SETUP, 2), ["n1", "n2"])
+
+
+def read_setup_files() -> dict[str, Any]:
+    plans = [local_plan.plan(SETUP / name) for name in ("one", "three")]
+    return {
+        "plans": [f"{plan.data(node)} {node.listen} {node.admin} {node.peer}" for plan in plans for node in plan.nodes],
+        "groups": [group_directory.wanted(SETUP), group_directory.further(SETUP), group_directory.has_started(SETUP, 2)],
+        "mirror nodes": mirror_nodes.read(group_directory.path(SETUP, 2)),
+    }
 
 
 def _fill(server: RunningServer, name: str) -> None:

@@ -1,0 +1,83 @@
+"""The example of a mount's takeover records, which the next release reads after `keelfs client upgrade`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from keelfs.base.number_set import PAGE_NUMBERS, NumberSet
+from keelfs.client.attr import Attr
+from keelfs.fuseclient.kernel.truncations import _mark
+from keelfs.fuseclient.passthrough.layout import _PIECE
+from keelfs.fuseclient.passthrough.records import _COPY_VALUE, _HANDLE_VALUE, _NUMBER
+from keelfs.fuseclient.takeover import kinds
+from keelfs.fuseclient.takeover.inode_sets import RecordedSet
+from keelfs.fuseclient.takeover.notes import WorkerNotes
+from keelfs.fuseclient.takeover.slots import Section, Slots
+from keelfs.fuseclient.takeover.tree_notes import TreeNotes
+from keelfs.objects.cipher import Cipher
+from keelfs.protos.attr_layout import ATTR
+from tests.formats.objects import DATA_KEY
+
+_FILE = Path("takeover")
+#: Only a mount that is interrupted at the right moment leaves these, so the example has counting bytes in their place.
+_HEADS = {
+    kinds.SESSION: kinds.SESSION_HEAD,
+    kinds.CHANGE: kinds.CHANGE_HEAD,
+    kinds.WRITE: kinds.WRITE_HEAD,
+    kinds.OUTCOME: kinds.OUTCOME_HEAD,
+    kinds.TRIES: kinds.TRIES_HEAD,
+    kinds.HANDLE: kinds.HANDLE_HEAD,
+    kinds.LOCK: kinds.LOCK_HEAD,
+    kinds.WAIT: kinds.WAIT_HEAD,
+    kinds.CONDITION: kinds.CONDITION_HEAD,
+}
+_NOTES = {
+    "attributes": ATTR,
+    "passthrough copy": _COPY_VALUE,
+    "passthrough handle": _HANDLE_VALUE,
+    "passthrough number": _NUMBER,
+    "passthrough piece": _PIECE,
+}
+
+
+def write() -> None:
+    with closing(Slots(_FILE)) as slots:
+        section = Section(slots, 1)
+        for kind, head in _HEADS.items():
+            section.put(kind, section.next_order(), bytes(range(head.size)))
+        order = section.next_order()
+        section.put(kinds.ENCRYPTED_WRITE, order, b"", Cipher(DATA_KEY, b"").encrypt(order, b"written"))
+        RecordedSet(section, kinds.UNREPORTED).save(2, 1 << 5)
+        notes = WorkerNotes(section)
+        for name, value in _NOTES.items():
+            notes.set(name.encode(), bytes(range(value.size)))
+        notes.set(kinds.FAILED_WRITE_NOTE + _mark(7, 8), b"1")
+        tree = TreeNotes(notes)
+        tree.set_junction(9, SimpleNamespace(above=SimpleNamespace(name="main"), bound=None, attr=Attr(bytes(ATTR.size))))
+        tree.set_move(7, "other")
+        tree.set_homes("other", 3, 6)
+
+
+def read() -> dict[str, Any]:
+    with closing(Slots(_FILE)) as slots:
+        stored, section = slots.load(), Section(slots, 1)
+        by_kind = {record.kind: record for record in stored}
+        encrypted = by_kind[kinds.ENCRYPTED_WRITE]
+        assert Cipher(DATA_KEY, b"").decrypt(encrypted.order, slots.data(encrypted.slot)) == b"written"
+        unreported = RecordedSet(section, kinds.UNREPORTED)
+        unreported.load(by_kind[kinds.UNREPORTED])
+        unreported.attach(inodes := NumberSet())
+        assert 2 * PAGE_NUMBERS + 5 in inodes
+        notes = WorkerNotes(section)
+        for record in stored:
+            if record.kind == kinds.NOTE:
+                notes.load(record)
+    assert kinds.FAILED_WRITE_NOTE + _mark(7, 8) in notes.inherited
+    assert kinds.JUNCTION_NOTE + (9).to_bytes(8) in notes.inherited  # a successor removes the note by this name
+    tree = TreeNotes(notes)
+    assert (tree.moves, tree.homes) == ({7: "other"}, {("other", 3): 6})
+    heads = {f"kind {kind}": repr(head.unpack(by_kind[kind].head)) for kind, head in _HEADS.items()}
+    return heads | {name: repr(value.unpack(notes.inherited[name.encode()])) for name, value in _NOTES.items()}
