@@ -18,6 +18,8 @@ from keelfs.core.model import BLOCK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_
 SETTINGS_MAX: Final = 64 << 10
 _BRACKETS_MAX: Final = 256
 CLASS_NAME: Final = re.compile(r"[\w-]{1,32}", re.ASCII)
+#: Controls, invisible formatting and surrogates. `str.isprintable` would make replicas depend on Python's Unicode version.
+UNPRINTABLE: Final = re.compile(r"[\x00-\x1f\x7f-\xa0\xad\u061c\u2000-\u200f\u2028-\u202f\u205f-\u206f\ud800-\udfff\ufeff]")
 _CLASSES_MAX: Final = 64
 _PRICE_MAX: Final = 10**9
 

@@ -21,6 +21,7 @@ from keelfs.core.access.grant import NAME
 from keelfs.core.context import Context
 from keelfs.core.entry import ForgetMirror, NoteMirror, Result
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.settings import UNPRINTABLE
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 VERSION: Final = 1
@@ -105,7 +106,7 @@ def check(cluster: str, source: str, node: str = "", holdings: Holdings = NOTHIN
     """Check a cluster's id and the addresses of its nodes. Raises FsError if they are invalid."""
     if not 0 < len(cluster) <= CLUSTER_MAX or not cluster.isascii() or not cluster.isprintable():
         raise FsError(errno.EINVAL, f"{cluster[:CLUSTER_MAX]!r} is not a cluster ID")
-    if not 0 < len(source.encode()) <= SOURCE_MAX or not source.isprintable():
+    if not 0 < len(source.encode()) <= SOURCE_MAX or UNPRINTABLE.search(source):
         raise FsError(errno.EINVAL, "the addresses of a cluster's nodes are missing or invalid")
     if node and not NAME.fullmatch(node):
         raise FsError(errno.EINVAL, "the name of the mirror's node is invalid")

@@ -18,7 +18,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import xattrs
 from keelfs.core.lifecycle.selection import FileSelection
 from keelfs.core.model import Inode
-from keelfs.core.settings import CLASS_NAME
+from keelfs.core.settings import CLASS_NAME, UNPRINTABLE
 from keelfs.core.txn import ReadTxn
 
 #: The text of a policy without rules. It exempts a directory from the policy above it.
@@ -76,7 +76,7 @@ def parse(text: str) -> DirectoryPolicy:
     """Parse a policy. Users and groups must be numbers. Raises FsError (EINVAL), whose text says what to write."""
     clauses = [clause.split() for clause in text.split(";") if clause.strip()]
     plain = "; ".join(" ".join(words) for words in clauses)
-    if not 0 < len(clauses) <= RULES_MAX or len(plain) > TEXT_MAX or not plain.isprintable():
+    if not 0 < len(clauses) <= RULES_MAX or len(plain) > TEXT_MAX or UNPRINTABLE.search(plain):
         raise _invalid(f"a policy has 1 to {RULES_MAX} rules, and at most {TEXT_MAX} printable characters")
     if plain == EXEMPT:
         return DirectoryPolicy()

@@ -225,3 +225,11 @@ def test_a_doubtful_policy_is_refused(text: str) -> None:
 @pytest.mark.parametrize("text", ["exempt", f"{PURGE}; {LAST_TWO}; move=COLD unmodified=12h larger=1M; write=WARM"])
 def test_a_policy_keeps_its_text(text: str) -> None:
     assert rules.parse(f" {text};").text == text
+
+
+def test_a_policy_is_valid_whichever_unicode_version_python_has() -> None:
+    for character in "\U0001fae8\U00050000":  # known since Python 3.12, and not assigned yet
+        assert character in rules.parse(f"remove unused=30d name={character}").text
+    for character in "\x1b\u202e\udcff":
+        with pytest.raises(FsError, match="printable"):
+            rules.parse(f"remove unused=30d name={character}")
