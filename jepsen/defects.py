@@ -83,6 +83,14 @@ def forgets_answers() -> None:
     patch(machine, _apply_item=apply, find_result=lambda txn, session, seq: None)
 
 
+def forgets_request_ids() -> None:
+    """A new leader does not recognize the request IDs that the old one has seen."""
+    from keelfs.core import receipts
+
+    original, salt = receipts.ticket, os.urandom(8)
+    patch(receipts, ticket=lambda request_id, arguments: original(salt + request_id, arguments))
+
+
 def locks_for_all() -> None:
     """No lock is in the way of another one."""
     from keelfs.core.lock.locks import Lock
@@ -409,6 +417,7 @@ _ALL: Final = (
     Defect("reads-alone", SERVER, "register", "cut-leader", reads_alone),
     Defect("commits-alone", SERVER, "names", "cut-leader", commits_alone),
     Defect("forgets-answers", SERVER, "renames", "deaf-client", forgets_answers),
+    Defect("forgets-request-ids", SERVER, "grpc", "kill-leader", forgets_request_ids),
     Defect("locks-for-all", SERVER, "locks", "none", locks_for_all),
     Defect("reaps-too-early", SERVER, "unlinked", "kill-leader", reaps_too_early),
     Defect("trusts-the-clock", SERVER, "times", "clock-days", trusts_the_clock),

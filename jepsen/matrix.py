@@ -56,6 +56,7 @@ _SHORT: Final = (
     ("numbers", "bit-flip"),
     ("unlinked", "kill-any"),
     ("calls", "late"),
+    ("grpc", "kill-leader"),
     ("register", "full-disk"),
     ("names", "failed-disk"),
     ("coherence", "freeze"),

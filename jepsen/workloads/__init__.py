@@ -12,6 +12,7 @@ from jepsen.workloads.changes import ChangesWorkload
 from jepsen.workloads.closed_files import ClosedFilesWorkload
 from jepsen.workloads.coherence import CoherenceWorkload
 from jepsen.workloads.crash_order import CrashOrderWorkload
+from jepsen.workloads.grpc_calls import GrpcWorkload
 from jepsen.workloads.lock_names import LockNamesWorkload
 from jepsen.workloads.locks import LocksWorkload
 from jepsen.workloads.mirrors import MirrorsWorkload
@@ -39,6 +40,7 @@ _ALL: Final[tuple[Workload, ...]] = (
     UnlinkedWorkload(),
     ChangesWorkload(),
     CallsWorkload(),
+    GrpcWorkload(),
     MirrorsWorkload(),
     CoherenceWorkload(),
     CrashOrderWorkload(),

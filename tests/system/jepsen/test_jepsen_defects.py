@@ -29,6 +29,7 @@ LAWS = {
     "reads-alone": {"linearizable"},
     "commits-alone": LOST_LOG,
     "forgets-answers": {"linearizable"},
+    "forgets-request-ids": {"linearizable"},
     "locks-for-all": {"one holder"},
     "reaps-too-early": {"no error reaches a program"},
     "trusts-the-clock": {"times are right in the end", "the trash keeps its files"},

@@ -23,10 +23,11 @@ def command(home: Path, *words: object) -> Sequence[str]:
 
 
 @pytest.mark.full
-def test_a_run_under_a_fault(home: Path) -> None:
+@pytest.mark.parametrize("workload", ["register", "grpc"])
+def test_a_run_under_a_fault(home: Path, workload: str) -> None:
     """A leader dies; what programs on two mounts did to attributes meanwhile is linearizable."""
     env = {**os.environ, "KEELFS_TEST_DIR": str(home)}
-    words = ("run", "register", "kill-leader", "--seconds", 10, "--seed", 1)
+    words = ("run", workload, "kill-leader", "--seconds", 10, "--seed", 1)
     done = subprocess.run(command(home, *words), env=env, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     (folder,) = (home / "results").iterdir()

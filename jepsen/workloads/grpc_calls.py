@@ -1,0 +1,110 @@
+"""The public Meta service: each attempt of a call goes to another node, and all attempts of a change share a request ID.
+
+There are two kinds of registers: the extended attributes of `register`, which the mounts use at the same time, and names of
+symbolic links, whose targets are the values. A change that takes effect twice brings back an old value, or is refused because
+of its own first attempt. Neither is linearizable.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+import uuid
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from jepsen.grpc_client import GrpcClient
+from jepsen.workloads import register
+from jepsen.workloads.workload import Hands
+from keelfs.changes import target_url
+from keelfs.config.target import admin_address
+
+_LINKS: Final = ("link0", "link1")
+_XATTRS: Final = ("f0/user.a0", "f1/user.a0")
+_LINK_OPS: Final = ("get", "set", "create", "remove")
+_XATTR_OPS: Final = (*_LINK_OPS, "replace")
+#: The roles of a mount's processes, in turn. The forgetful one ignores the first success of each change, and retries after a
+#: pause. So nearly every failover falls between two attempts of a change that has taken effect.
+_ROLES: Final = _FORGETFUL, _READER, _ALSO_ON_MOUNT = range(3)
+_RETRY_PAUSE_S: Final = 0.1
+
+
+class GrpcWorkload(register.RegisterWorkload):
+    name = "grpc"
+    promise = "Calls of the Meta service are linearizable, also with mounts, and a retried change takes effect once."
+
+    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+        rng, role = hands.rng, hands.process % len(_ROLES)
+        registers = _Registers(root, is_forgetful=role == _FORGETFUL)
+
+        def step() -> None:
+            key = rng.choice(_LINKS + _XATTRS)
+            op = "get" if role == _READER else rng.choice(_LINK_OPS if key in _LINKS else _XATTR_OPS)
+            value = None if op in ("get", "remove") else hands.name()
+            if role == _ALSO_ON_MOUNT and key in _XATTRS and rng.choice((True, False)):
+                file, name = key.split("/")
+                call = partial(register.CALLS[op], root / file, name, value)
+                hands.ask(op, key, value, call, changes=op != "get", one_call=True)
+            else:
+                hands.ask(op, key, value, partial(registers.apply, op, key, value or ""), changes=op != "get")
+
+        return step
+
+    def finish(self, root: Path, hands: Hands) -> None:
+        super().finish(root, hands)
+        registers = _Registers(root, is_forgetful=False)
+        for key in _LINKS + _XATTRS:
+            hands.ask("get", key, None, partial(registers.apply, "get", key, ""), changes=False)
+
+
+class _Registers:
+    """The registers in the directory that a mount shows at `root`, through gRPC."""
+
+    def __init__(self, root: Path, *, is_forgetful: bool) -> None:
+        url = target_url(os.fspath(root))
+        self._client = GrpcClient([admin_address(address) for address in url.addresses], url.volume)
+        self._directory = os.fsdecode(url.subdir)
+        self._is_forgetful = is_forgetful
+
+    def apply(self, op: str, key: str, value: str) -> str | bool | None:
+        """Run an operation, and return its result in the terms of the model `Register`. Raises OSError."""
+        run, absent = (self._on_link, errno.ENOENT) if key in _LINKS else (self._on_xattr, errno.ENODATA)
+        try:
+            return run(op, f"{self._directory}/{key}", value)
+        except OSError as error:
+            if op == "set" or error.errno != (errno.EEXIST if op == "create" else absent):
+                raise
+            return None if op == "get" else False
+
+    def _on_link(self, op: str, path: str, value: str) -> str | bool:
+        if op == "get":
+            return str(self._client.call("ReadLink", path=path).target)
+        if op == "remove":
+            self._change("Unlink", path=path)
+        elif op == "create":
+            self._change("Symlink", path=path, target=value)
+        else:
+            self._client.call("Symlink", path=f"{path}.{value}", target=value)
+            self._change("Rename", path=f"{path}.{value}", new_path=path)
+        return True
+
+    def _on_xattr(self, op: str, path_and_name: str, value: str) -> str | bool:
+        path, name = os.path.split(path_and_name)
+        if op == "get":
+            return str(self._client.call("GetXattr", path=path, name=name).value, "ascii")
+        if op == "remove":
+            self._change("RemoveXattr", path=path, name=name)
+        else:
+            flags = {"create_only": op == "create", "replace_only": op == "replace"}
+            self._change("SetXattr", path=path, name=name, value=value.encode(), **flags)
+        return True
+
+    def _change(self, method: str, **fields: Any) -> None:
+        send = partial(self._client.call, method, request_id=str(uuid.uuid4()), **fields)
+        send()
+        if self._is_forgetful:
+            time.sleep(_RETRY_PAUSE_S)
+            send()
