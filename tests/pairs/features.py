@@ -15,19 +15,24 @@ import shutil
 import stat
 import struct
 import subprocess
+import uuid
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from jepsen.grpc_client import GrpcClient
 from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.kit import acl_text, trees
 from tests.kit.forks import Fork
 from tests.kit.real import bursts
+from tests.kit.real.cluster import VOLUME
 from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
+from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
 from tests.kit.real.namespaces import HAS_ID_MAPS, contained, running_pod
 from tests.kit.real.spills import spill
@@ -706,6 +711,34 @@ def python_api(place: Place) -> Check:
     return check
 
 
+def grpc_calls(place: Place) -> Check:
+    """A gRPC client sees what the mounts do, and they see what it does. Each check first retries the previous check's rename,
+    whose request ID must have outlasted whatever happened in between."""
+    (place.here / "grpc").mkdir()
+    (place.here / "grpc" / "first").touch()
+    folder, name, renames = f"{place.stage.directory}/{place.name}/grpc", "first", []
+
+    def check(place: Place) -> None:
+        nonlocal name
+        old_name, name = name, str(uuid.uuid4())
+        renames.append({"path": f"{folder}/{old_name}", "new_path": f"{folder}/{name}", "request_id": name})
+        with closing(GrpcClient(place.stage.cluster.plan.admin_addresses, VOLUME)) as client:
+            for request in renames[-2:]:
+                client.call("Rename", **request)
+            assert os.listdir(place.here / "grpc") == os.listdir(place.there / "grpc") == [name]
+            system, file = GrpcOs(client, place.stage.root), place.there / "file"
+            assert sorted(system.listdir(place.there)) == sorted(os.listdir(bytes(place.here)))
+            for path in place.there.iterdir():
+                attributes = vars(system.lstat(path))
+                assert attributes == {field: getattr(path.lstat(), field) for field in attributes}
+            assert {key: system.getxattr(file, key) for key in system.listxattr(file)} == {
+                key: os.getxattr(place.file, key) for key in os.listxattr(place.file)
+            }
+
+    check(place)
+    return check
+
+
 def s3_gateway(place: Place) -> Check:
     """A client of the gateway uploads an object and copies `file`. It sees what the mounts do, and they see its objects."""
     ask, bucket = place.stage.gateway.raw, f"/{place.name}"
@@ -830,6 +863,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     passthrough,
     warm_up,
     python_api,
+    grpc_calls,
     large_blocks,
     move,
     # No directories are leased after these: for good where there are limits, and for 20 s after the others.

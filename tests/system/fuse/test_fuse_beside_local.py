@@ -4,6 +4,8 @@ errno, contents and attributes.
 Hypothesis chooses the calls. What may differ is not compared: inode numbers, sizes of directories, and times that no call has
 set. Most calls run as ordinary users, so permissions are compared too. Opens do not block, since a name may be a FIFO;
 devices are left out, since the mount is nodev. A call of Linux alone that needs no more than a path is a row of LINUX_CALLS.
+
+WithGrpc has one mount, and makes some of the calls through the Meta service instead.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import shutil
 import stat
 import struct
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +29,14 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
+from jepsen.grpc_client import GrpcClient
+from keelfs.admin_client import AdminClient
 from keelfs.core.inode.permission import without_suid
+from keelfs.protos.meta_service_pb2 import Caller
+from tests.kit import acl_text
 from tests.kit.budget import Budget
-from tests.kit.real.cluster import Cluster
+from tests.kit.real.cluster import VOLUME, Cluster
+from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.waiting import wait_for
 
 USER = 65534
@@ -180,9 +188,9 @@ class Sides:
             os.setgroups(groups)
 
 
-def attributes(path: bytes) -> tuple[object, ...]:
+def attributes(path: bytes, system: Any = os) -> tuple[object, ...]:
     """What stat(2) says and both sides must agree on."""
-    found = os.lstat(path)
+    found = system.lstat(path)
     size = None if stat.S_ISDIR(found.st_mode) else found.st_size
     return (stat.filemode(found.st_mode), found.st_nlink, found.st_uid, found.st_gid, size, found.st_rdev)
 
@@ -445,6 +453,103 @@ class SideBySide(RuleBasedStateMachine):
         self.both(tree)
 
 
+#: The service refuses "." and long names before it looks at any file, so its errors would come in another order.
+GRPC_PATHS = st.sampled_from(["a", "b", "c", "a/a", "a/b", "a/c", "b/a", "c/a", os.fsdecode(b"a/\xff\xfe")]).map(Path)
+ACL_NAMES = st.sampled_from([acl_text.ACCESS, acl_text.DEFAULT])
+ACLS = st.sampled_from(["u::rwx,g::r,o::", "u::rw,u:1234:rwx,g::r,m::rwx,o::", "u::rwx,g::,g:4321:rwx,m::rx,o::rwx"])
+#: For each method of GrpcOs, the same call on a local directory, and the strategies of its arguments.
+GRPC_CALLS: dict[str, tuple[Any, ...]] = {
+    "lstat": (attributes, GRPC_PATHS),
+    "listdir": (os.listdir, GRPC_PATHS),
+    "readlink": (os.readlink, GRPC_PATHS),
+    "mknod": (os.mknod, GRPC_PATHS, MODES),
+    "mkdir": (os.mkdir, GRPC_PATHS, MODES),
+    "symlink": (os.symlink, st.sampled_from(["a", "t" * 1000]), GRPC_PATHS),
+    "link": (partial(os.link, follow_symlinks=False), GRPC_PATHS, GRPC_PATHS),
+    "rename": (rename_with_flags, GRPC_PATHS, GRPC_PATHS, st.sampled_from([0, RENAME_NOREPLACE, RENAME_EXCHANGE])),
+    "unlink": (os.unlink, GRPC_PATHS),
+    "rmdir": (os.rmdir, GRPC_PATHS),
+    "chmod": (os.chmod, GRPC_PATHS, MODES),
+    "lchown": (os.lchown, GRPC_PATHS, st.sampled_from([-1, *USERS]), st.sampled_from([0, USER, 4321])),
+    "utime": (lambda path, ns: os.utime(path, ns=(ns, ns), follow_symlinks=False), GRPC_PATHS, TIMES),
+    "listxattr": (partial(os.listxattr, follow_symlinks=False), GRPC_PATHS),
+    "getxattr": (partial(os.getxattr, follow_symlinks=False), GRPC_PATHS, XATTRS | ACL_NAMES),
+    "setxattr": (partial(os.setxattr, follow_symlinks=False), GRPC_PATHS, XATTRS, st.binary(max_size=40), st.integers(0, 2)),
+    "removexattr": (partial(os.removexattr, follow_symlinks=False), GRPC_PATHS, XATTRS | ACL_NAMES),
+    "setfacl": (
+        lambda path, name, text: os.setxattr(path, name, acl_text.to_bytes(text), follow_symlinks=False),
+        *(GRPC_PATHS, ACL_NAMES, ACLS),
+    ),
+}
+_GRPC_CALL = st.one_of([st.tuples(st.just(name), st.tuples(*arguments)) for name, (_, *arguments) in GRPC_CALLS.items()])
+GRPC_STEPS = st.lists(st.tuples(st.sampled_from(sorted(USERS)), _GRPC_CALL), min_size=3, max_size=12)
+
+
+class WithGrpc(SideBySide):
+    """`recalls` counts the leases that were recalled during gRPC calls, in all examples."""
+
+    client: GrpcClient
+    admin: AdminClient
+    recalls = 0
+
+    @initialize(steps=GRPC_STEPS)
+    def begin(self, steps: list[Any]) -> None:
+        super().begin()
+        self.replaced = 0
+        self.grpc_calls_in_a_leased_directory(USER, steps)
+
+    @rule(owner=st.sampled_from(sorted(USERS)), steps=GRPC_STEPS)
+    def grpc_calls_in_a_leased_directory(self, owner: int, steps: list[Any]) -> None:
+        """A new directory comes with a lease, so the first call may find files that only the mount knows."""
+        for root in (self.local, self.sides.ours):
+            with contextlib.suppress(FileNotFoundError):
+                (root / "a").rename(root / f"old{self.replaced}")
+            (root / "a").mkdir()
+            (root / "a/b").mkdir()
+            (root / "a/a").write_bytes(b"under a lease")
+            os.setxattr(root / "a/a", "user.a", b"too")
+            for name in ("a", "a/a"):
+                os.chown(root / name, owner, owner)
+        self.replaced += 1
+        self.grpc_calls(steps, by_inode=False)
+
+    @rule(steps=GRPC_STEPS, by_inode=st.booleans())
+    def grpc_calls(self, steps: list[Any], by_inode: bool) -> None:
+        for fd, _ in self.open:
+            os.close(os.dup(fd))  # others see a write after a close
+        ours = self.sides.ours
+        top, inode = (ours, ours.stat().st_ino) if by_inode else (ours.parent, 0)
+        uid_before, umask = self.sides.uid, os.umask(0)
+        for uid, (name, arguments) in steps:
+            self.sides.uid = uid
+            self._compare(GrpcOs(self.client, top, Caller(uid=uid, gid=uid, groups=USERS[uid]), inode), name, arguments)
+        self.become(uid_before, umask)
+
+    def _compare(self, system: GrpcOs, name: str, arguments: tuple[object, ...]) -> None:
+        """Make a call through gRPC and locally. The mount caches its files before, and must show the change right after."""
+        paths = [argument for argument in arguments if isinstance(argument, Path)]
+        followed = [path.parent for path in paths] + (paths if name in ("listdir", "chmod") else [])
+        if any(os.path.islink(self.local / path) for path in followed):
+            return  # Linux would follow the link
+        remote = partial(attributes, system=system) if name == "lstat" else getattr(system, name)
+
+        def call(root: bytes) -> object:
+            function = GRPC_CALLS[name][0] if root == bytes(self.local) else remote
+            result = function(*[root + b"/" + bytes(word) if isinstance(word, Path) else word for word in arguments])
+            return sorted(result) if isinstance(result, list) else result
+
+        def look() -> None:
+            for path in paths:
+                self.stat(bytes(path))
+                self.listdir(bytes(path.parent))
+
+        look()
+        recalled = self.admin.status().leases_recalled
+        self.both(call)
+        type(self).recalls += self.admin.status().leases_recalled - recalled
+        look()
+
+
 def drive(cluster: Cluster, scratch: Path, budget: Budget) -> None:
     class Machine(SideBySide):
         mounts = (cluster.mountpoint / "side", cluster.home / "second" / "side")
@@ -480,3 +585,18 @@ def test_random_calls_beside_a_local_directory(cluster: Cluster, scratch: Path, 
 @pytest.mark.budget(full_s=5)
 def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path, budget: Budget) -> None:
     drive(synchronous, scratch, budget)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.leases
+def test_grpc_calls_beside_a_mount_with_leases(cluster: Cluster, scratch: Path, budget: Budget) -> None:
+    class Machine(WithGrpc):
+        mounts = (cluster.mountpoint / "grpc",) * 2
+        local = scratch / "grpc"
+
+    with (
+        contextlib.closing(GrpcClient(cluster.plan.admin_addresses, VOLUME)) as Machine.client,
+        cluster.admin() as Machine.admin,
+    ):
+        budget.run_machine(Machine, steps=40, examples=10)
+    assert Machine.recalls > 0

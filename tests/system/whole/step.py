@@ -48,6 +48,7 @@ class Step:
         self.chance = Random(f"{seed} {number}")
         self.tell = tell
         self.is_disturbed = is_disturbed
+        self.call_for_real = partial(_call_below, self.top)  # a verb may choose another way to the volume
 
     # -- choices ---------------------------------------------------------------------------------------------------------------
 
@@ -107,14 +108,13 @@ class Step:
         user = self.pick([ROOT, ROOT, USER]) if user is None else user
         self.tell(f"{act.__name__}({', '.join(map(_shown, arguments))}) as {user}")
 
-        def outcome(top: Path) -> tuple[str, object]:
+        def outcome(call: Callable[..., object]) -> tuple[str, object]:
             try:
-                with acting_as(user):
-                    return "success", act(*(top / one if isinstance(one, Place) else one for one in arguments))
+                return "success", call(act, arguments, user)
             except OSError as error:
                 return errno.errorcode[error.errno or 0], None
 
-        (wanted, wanted_result), (found, result) = outcome(self.model.top), outcome(self.top)
+        (wanted, wanted_result), (found, result) = outcome(partial(_call_below, self.model.top)), outcome(self.call_for_real)
         assert found == wanted, f"the mount gives {found}, and the model {wanted}"
         assert result == wanted_result, f"the result {difference(result, wanted_result)}"
         return found == "success"
@@ -162,6 +162,16 @@ def acting_as(user: int) -> Iterator[None]:
     finally:
         _LIBC.setfsuid(os.geteuid())
         _LIBC.setfsgid(os.getegid())
+
+
+def with_paths(top: Path, arguments: Sequence[object]) -> list[object]:
+    """Replace each Place with its path below `top`."""
+    return [top / argument if isinstance(argument, Place) else argument for argument in arguments]
+
+
+def _call_below(top: Path, act: Callable[..., Any], arguments: Sequence[object], user: int) -> object:
+    with acting_as(user):
+        return act(*with_paths(top, arguments))
 
 
 def _areas(near: Place | None) -> list[Place]:

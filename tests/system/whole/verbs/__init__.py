@@ -10,6 +10,30 @@
   mounts, and so stops all threads while a mount is paused.
 """
 
-from tests.system.whole.verbs import backups, checks, classes, commands, faults, files, policies, rotation, sites, upkeep
+from tests.system.whole.verbs import (
+    backups,
+    checks,
+    classes,
+    commands,
+    faults,
+    files,
+    grpc_calls,
+    policies,
+    rotation,
+    sites,
+    upkeep,
+)
 
-__all__ = ["backups", "checks", "classes", "commands", "faults", "files", "policies", "rotation", "sites", "upkeep"]
+__all__ = [
+    "backups",
+    "checks",
+    "classes",
+    "commands",
+    "faults",
+    "files",
+    "grpc_calls",
+    "policies",
+    "rotation",
+    "sites",
+    "upkeep",
+]
