@@ -89,6 +89,7 @@ nav:
           - guides/python.md
           - guides/fsspec.md
           - guides/gateway.md
+          - guides/grpc.md
       - Moving data:
           - guides/import-and-export.md
           - guides/large-jobs.md

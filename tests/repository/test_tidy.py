@@ -126,6 +126,7 @@ def test_nothing_names_a_private_machine() -> None:
         assert lines_with(rf"(?<![\w.]){re.escape(str(ROOT))}\b") == []
     assert lines_with(r"\w://[\w./-]+(/simple\b|\.whl\b)") == []
     assert lines_with("://", "*.lock") == []
+    assert lines_with('"resolved"', "*/package-lock.json") == []
 
 
 def test_no_test_empties_the_caches_of_the_machine() -> None:

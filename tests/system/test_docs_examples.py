@@ -24,6 +24,7 @@ import pytest
 from jepsen.clock import Clock
 from tests.kit.examples.blocks import ROOT, Step, blocks_of, pages_with
 from tests.kit.examples.reader import REFRESH, follow
+from tests.kit.real import programs
 from tests.kit.real.cluster import SUITE_SETTINGS
 from tests.kit.real.zygote import Zygote, zygote
 
@@ -135,11 +136,12 @@ def machine(tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str
     (tmp_path / "home/alice/packaging").symlink_to(ROOT / "packaging")
 
     def run(script: str) -> str:
+        grpcurl = f":{programs.grpcurl().parent}" if "grpcurl " in script else ""
         return start(
             [*_MACHINE, "bash", "-e", "-c", prepare + (_START_S3 if _S3 in script else "") + script],
             cwd=tmp_path,
             env={
-                "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin",
+                "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin{grpcurl}",
                 "HOME": "/home/alice",
                 "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
                 "LANG": "C.UTF-8",

@@ -15,6 +15,7 @@ from tests.kit.real import debian
 _DEFAULT_CACHE: Final = "/var/tmp/keelfs-test-cache" if os.geteuid() == 0 else "~/.cache/keelfs-tests"
 CACHE: Final = Path(os.environ.get("KEELFS_TEST_CACHE", _DEFAULT_CACHE)).expanduser()
 _HELM: Final = "kubernetes-helm=4.2.0"
+_GRPCURL: Final = "grpcurl=1.9.3"
 _MINIO: Final = "minio-server=2025.01.20.14.49.07"
 _APPTAINER: Final = "apptainer=1.4.5"
 _CONDA: Final = (
@@ -38,6 +39,12 @@ def helm() -> Path:
     """Installs it alone: the other programs take half a minute."""
     _install(prefix := CACHE / _HELM.replace("=", "-"), ("--no-deps", _HELM), ())
     return prefix / "bin/helm"
+
+
+def grpcurl() -> Path:
+    """Installs it, and returns its path."""
+    _install(prefix := CACHE / _GRPCURL.replace("=", "-"), ("--no-deps", _GRPCURL), ())
+    return prefix / "bin/grpcurl"
 
 
 def for_slurm() -> Path:
