@@ -28,7 +28,7 @@ _LINK_OPS: Final = ("get", "set", "create", "remove")
 _XATTR_OPS: Final = (*_LINK_OPS, "replace")
 #: The roles of a mount's processes, in turn. The forgetful one ignores the first success of each change, and retries after a
 #: pause. So nearly every failover falls between two attempts of a change that has taken effect.
-_ROLES: Final = _FORGETFUL, _READER, _ALSO_ON_MOUNT = range(3)
+_ROLES = _FORGETFUL, _READER, _ALSO_ON_MOUNT = range(3)
 _RETRY_PAUSE_S: Final = 0.1
 
 
