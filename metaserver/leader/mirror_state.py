@@ -62,7 +62,7 @@ class MirrorState(ElectedState):
         """The mirror's progress and troubles, for `keelfs mirror status` and for the verdict."""
         reported = self.follower.source_report
         return changelog_pb2.MirrorStatusReply(
-            mirrors=True,
+            is_mirror=True,
             source=at.source,
             source_cluster=at.cluster,
             index=at.index,

@@ -27,8 +27,10 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     """Judge a cluster as a mirror, if it is one, or as a side of an unfinished switchover."""
     if mirror.unfinished:
         text, _, advice = mirror.unfinished.partition("; ")
-        yield Problem(ProblemKind.SWITCHOVER_UNFINISHED, "", text, advice, Level.DOWN if mirror.hands_over else Level.DEGRADED)
-    if not mirror.mirrors:
+        yield Problem(
+            ProblemKind.SWITCHOVER_UNFINISHED, "", text, advice, Level.DOWN if mirror.handing_over else Level.DEGRADED
+        )
+    if not mirror.is_mirror:
         return
     if mirror.needs_copy:
         advice = "rebuild it with `keelfs mirror create --replace`"
@@ -62,7 +64,7 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
     """Judge the mirrors of a Raft group by their reports to its leader."""
     has_copy = any(mirror.covers for mirror in mirrors)
     for mirror in mirrors:
-        name = f"the mirror {mirror.cluster[:8]} at {mirror.source}"
+        name = f"the mirror {mirror.cluster[:8]} at {mirror.admins}"
         level = Level.DEGRADED if mirror.own_store else Level.OK
         if mirror.lapsed:
             text = f"{name} was away or behind for too long, so deleted data is no longer kept for it"

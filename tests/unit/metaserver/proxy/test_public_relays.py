@@ -105,7 +105,7 @@ async def test_a_call_reaches_another_raft_group_past_a_dead_node(tmp_path, monk
         for name in ("far", "secret"):
             await cluster.create(name, 2)
         async with line(first.admin) as admin, bearer(first.admin.admin, first.certs, "far") as call:
-            await admin.ok("Admin.SetQuota", whose={"volume": "far"}, inodes=50)
+            await admin.ok("Admin.SetQuota", account={"volume": "far"}, inodes=50)
             for method in ("Admin.GetQuota", "Changelog.Watch"):
                 await call.ok(method, volume="far")
                 assert is_denied(hidden := await call(method, volume="secret"))
