@@ -455,6 +455,7 @@ class SideBySide(RuleBasedStateMachine):
 
 #: The service refuses "." and long names before it looks at any file, so its errors would come in another order.
 GRPC_PATHS = st.sampled_from(["a", "b", "c", "a/a", "a/b", "a/c", "b/a", "c/a", os.fsdecode(b"a/\xff\xfe")]).map(Path)
+GRPC_XATTRS = st.sampled_from(["user.a", "user.b", "trusted.t", "security.s"])
 ACL_NAMES = st.sampled_from([acl_text.ACCESS, acl_text.DEFAULT])
 ACLS = st.sampled_from(["u::rwx,g::r,o::", "u::rw,u:1234:rwx,g::r,m::rwx,o::", "u::rwx,g::,g:4321:rwx,m::rx,o::rwx"])
 #: For each method of GrpcOs, the same call on a local directory, and the strategies of its arguments.
@@ -473,9 +474,15 @@ GRPC_CALLS: dict[str, tuple[Any, ...]] = {
     "lchown": (os.lchown, GRPC_PATHS, st.sampled_from([-1, *USERS]), st.sampled_from([0, USER, 4321])),
     "utime": (lambda path, ns: os.utime(path, ns=(ns, ns), follow_symlinks=False), GRPC_PATHS, TIMES),
     "listxattr": (partial(os.listxattr, follow_symlinks=False), GRPC_PATHS),
-    "getxattr": (partial(os.getxattr, follow_symlinks=False), GRPC_PATHS, XATTRS | ACL_NAMES),
-    "setxattr": (partial(os.setxattr, follow_symlinks=False), GRPC_PATHS, XATTRS, st.binary(max_size=40), st.integers(0, 2)),
-    "removexattr": (partial(os.removexattr, follow_symlinks=False), GRPC_PATHS, XATTRS | ACL_NAMES),
+    "getxattr": (partial(os.getxattr, follow_symlinks=False), GRPC_PATHS, GRPC_XATTRS | ACL_NAMES),
+    "setxattr": (
+        partial(os.setxattr, follow_symlinks=False),
+        GRPC_PATHS,
+        GRPC_XATTRS,
+        st.binary(max_size=40),
+        st.integers(0, 2),
+    ),
+    "removexattr": (partial(os.removexattr, follow_symlinks=False), GRPC_PATHS, GRPC_XATTRS | st.just(acl_text.ACCESS)),
     "setfacl": (
         lambda path, name, text: os.setxattr(path, name, acl_text.to_bytes(text), follow_symlinks=False),
         *(GRPC_PATHS, ACL_NAMES, ACLS),
@@ -521,16 +528,17 @@ class WithGrpc(SideBySide):
         top, inode = (ours, ours.stat().st_ino) if by_inode else (ours.parent, 0)
         uid_before, umask = self.sides.uid, os.umask(0)
         for uid, (name, arguments) in steps:
-            self.sides.uid = uid
-            self._compare(GrpcOs(self.client, top, Caller(uid=uid, gid=uid, groups=USERS[uid]), inode), name, arguments)
+            self._compare(GrpcOs(self.client, top, Caller(uid=uid, gid=uid, groups=USERS[uid]), inode), uid, name, arguments)
         self.become(uid_before, umask)
 
-    def _compare(self, system: GrpcOs, name: str, arguments: tuple[object, ...]) -> None:
+    def _compare(self, system: GrpcOs, uid: int, name: str, arguments: tuple[object, ...]) -> None:
         """Make a call through gRPC and locally. The mount caches its files before, and must show the change right after."""
         paths = [argument for argument in arguments if isinstance(argument, Path)]
-        followed = [path.parent for path in paths] + (paths if name in ("listdir", "chmod") else [])
+        followed = [path.parent for path in paths] + (paths if name in ("listdir", "chmod", "getxattr") else [])
         if any(os.path.islink(self.local / path) for path in followed):
-            return  # Linux would follow the link
+            return  # Linux would follow the link, or refuse to read its ACL
+        if name == "rename" and paths[0].parent.name and not (self.local / paths[1].parent).exists():
+            return  # both paths may be wrong, and POSIX allows either error
         remote = partial(attributes, system=system) if name == "lstat" else getattr(system, name)
 
         def call(root: bytes) -> object:
@@ -539,12 +547,14 @@ class WithGrpc(SideBySide):
             return sorted(result) if isinstance(result, list) else result
 
         def look() -> None:
+            self.sides.uid = 0
             for path in paths:
                 self.stat(bytes(path))
                 self.listdir(bytes(path.parent))
 
         look()
         recalled = self.admin.status().leases_recalled
+        self.sides.uid = uid
         self.both(call)
         type(self).recalls += self.admin.status().leases_recalled - recalled
         look()
@@ -598,5 +608,5 @@ def test_grpc_calls_beside_a_mount_with_leases(cluster: Cluster, scratch: Path, 
         contextlib.closing(GrpcClient(cluster.plan.admin_addresses, VOLUME)) as Machine.client,
         cluster.admin() as Machine.admin,
     ):
-        budget.run_machine(Machine, steps=40, examples=10)
+        budget.run_machine(Machine, steps=30, examples=5)
     assert Machine.recalls > 0

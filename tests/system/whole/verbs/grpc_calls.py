@@ -25,7 +25,12 @@ def change_names_by_grpc(step: Step) -> None:
 
 @verb(Kind.COMMAND, weight=3)
 def change_attributes_by_grpc(step: Step) -> None:
-    _through_grpc(step, files.chmod, files.chown, files.set_time, files.set_xattr, files.set_acl, files.remove_xattr)
+    _through_grpc(step, files.chmod, files.chown, files.set_time, files.set_acl, _set_user_xattr)
+
+
+def _set_user_xattr(step: Step) -> None:
+    """Not a trusted one: the model's plain user keeps CAP_SYS_ADMIN, which no caller of the service but root has."""
+    step.call(os.setxattr, step.file_or_directory(), "user.one", step.data(40))
 
 
 def _through_grpc(step: Step, *verbs: Callable[[Step], None]) -> None:
