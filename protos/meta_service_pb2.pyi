@@ -66,7 +66,7 @@ Errors
     UNAUTHENTICATED       EACCES, if there are no credentials, or the token is invalid or has expired
     PERMISSION_DENIED     EACCES, EPERM
     RESOURCE_EXHAUSTED    EDQUOT, ENOSPC, ENOBUFS
-    UNAVAILABLE           EAGAIN: no leader, or too many calls; retry after a pause
+    UNAVAILABLE           EAGAIN: no leader, too many calls, or the file was just replaced; retry after a pause
     DEADLINE_EXCEEDED     ETIMEDOUT
     DATA_LOSS             EBADMSG
     FAILED_PRECONDITION   all others, such as ENOTEMPTY, EISDIR, EROFS and EXDEV

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
 from keelfs.base.errors import FsError, ignoring
@@ -40,31 +41,35 @@ class User:
         return await self._walk(location) or await self._getattr(self._session.root)
 
     async def read_link(self, location: Location) -> bytes:
-        return (await self._session.ask(pb.Request(readlink=pb.ReadLink(ino=await self._resolve(location))))).data
+        async with self._file(location) as ino:
+            return (await self._session.ask(pb.Request(readlink=pb.ReadLink(ino=ino)))).data
 
     async def read_directory(self, location: Location, read: pb.ReadDir) -> pb.Response:
         """One page of a directory."""
-        read.ino = await self._resolve(location)
         read.cred.CopyFrom(self._cred)
-        page = await self._session.ask(pb.Request(readdir=read))
+        async with self._file(location) as read.ino:
+            page = await self._session.ask(pb.Request(readdir=read))
         if read.attrs:
             await self._require_access(read.ino, EXEC)
             await asyncio.gather(*[self._add_attributes(entry) for entry in page.entries if not entry.attr])
         return page
 
     async def get_xattr(self, location: Location, name: bytes) -> bytes:
-        return await self._getxattr(await self._resolve(location), name)
+        async with self._file(location) as ino:
+            return await self._getxattr(ino, name)
 
     async def list_xattrs(self, location: Location) -> list[bytes]:
-        names, _ = await self._listxattr(await self._resolve(location))
+        async with self._file(location) as ino:
+            names, _ = await self._listxattr(ino)
         return sorted(name for name in names if self._cred.uid == 0 or not name.startswith(xattrs.TRUSTED))
 
     async def get_acl(self, location: Location, name: bytes) -> acl.Acl:
         """The ACL in an extended attribute. A missing access ACL is derived from the mode."""
-        names, attr = await self._listxattr(await self._resolve(location))
+        async with self._file(location) as ino:
+            names, attr = await self._listxattr(ino)
         if name not in names:
             return acl.of_mode(attr.fields.mode) if name == acl.ACCESS else ()
-        with ignoring(errno.ENODATA):
+        with ignoring(errno.ENODATA, errno.ENOENT):
             return acl.decode(await self._getxattr(attr.ino, name))
         raise FsError(errno.EAGAIN, "the ACL was removed during the call; try again")
 
@@ -72,13 +77,26 @@ class User:
         """Make a change, and return its file's attributes. `locations`: for each field of the change that takes an inode."""
         message = getattr(request, request.WhichOneof("op") or "")
         message.cred.CopyFrom(self._cred)
-        for field, location in locations.items():
-            setattr(message, field, await self._resolve(location))
-        if request.HasField("link") and self._cred.uid != 0:
-            await self._require_linkable(request.link.ino)
-        return Attr((await self._session.ask(request)).attr)
+        async with AsyncExitStack() as stack:
+            for field, location in locations.items():
+                setattr(message, field, await stack.enter_async_context(self._file(location)))
+            if request.HasField("link") and self._cred.uid != 0:
+                await self._require_linkable(request.link)
+            return Attr((await self._session.ask(request)).attr)
 
     # --- paths ---
+
+    @asynccontextmanager
+    async def _file(self, location: Location) -> AsyncIterator[int]:
+        """Resolve a path for a request. Unlike the kernel, a call does not hold the file, so a rename may replace and free it
+        in between. ENOENT would then be wrong, because the name has existed all the time."""
+        ino = await self._resolve(location)
+        try:
+            yield ino
+        except FsError as error:
+            if error.errno == errno.ENOENT and await self._resolve(location) != ino:
+                raise FsError(errno.EAGAIN, "the file was replaced during the call; try again") from error
+            raise
 
     async def _resolve(self, location: Location) -> int:
         """The inode number of a file that is not a junction."""
@@ -130,13 +148,16 @@ class User:
     async def _require_access(self, ino: int, mask: int) -> None:
         await self._session.ask(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=self._cred)))
 
-    async def _require_linkable(self, ino: int) -> None:
+    async def _require_linkable(self, link: pb.Link) -> None:
         """Raise EPERM if protected_hardlinks of proc_sys_fs(5) forbids this user a link to the file."""
-        file = (await self._getattr(ino)).fields
+        file = (await self._getattr(link.ino)).fields
         if file.uid == self._cred.uid:
             return
         if others_may_link(file.mode):
             with ignoring(errno.EACCES):
-                await self._require_access(ino, READ | WRITE)
+                await self._require_access(link.ino, READ | WRITE)
                 return
+        with ignoring(errno.ENOENT):  # link(2) reports the errors of the new name first
+            await self._lookup(link.parent, link.name)
+            raise FsError(errno.EEXIST, "the new name exists")
         raise FsError(errno.EPERM, "to link another user's file, it must be regular, readable, writable and not set-ID")

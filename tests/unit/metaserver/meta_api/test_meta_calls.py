@@ -144,6 +144,7 @@ async def test_hard_links_are_protected(meta: MetaCalls) -> None:
     await refused(meta.Link("644", new_path="link", caller=BOB), errno.EPERM)
     await refused(meta.Link("4666", new_path="link", caller=BOB), errno.EPERM)
     await meta.Link("666", new_path="link", caller=BOB)
+    await refused(meta.Link("644", new_path="link", caller=BOB), errno.EEXIST)  # as in link(2), the new name comes first
 
 
 async def test_quotas_junctions_and_snapshots_apply(site: Site, meta: MetaCalls) -> None:

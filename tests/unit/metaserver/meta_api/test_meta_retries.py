@@ -10,6 +10,7 @@ import pytest
 
 from keelfs.core import keys, receipts
 from keelfs.core.cluster import moves
+from keelfs.metaserver.meta_api.user import User
 from keelfs.protos import admin_pb2
 from tests.kit.servers.granted import Site
 from tests.kit.servers.meta_calls import MetaCalls, meta_calls, refused
@@ -130,3 +131,33 @@ async def test_receipts_move_with_their_volume(tmp_path: Path) -> None:
         await until(lambda: not any(both.sites[1].server.store.scan(keys.RECEIPT)))
         await until(lambda: not moves.is_frozen(both.sites[2].server.store, volume.id))
         assert await meta.MkDir("d", request_id="1") == made
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("ReadLink", {}),
+        ("ListXattr", {}),
+        ("SetAttr", {"uid": 7, "request_id": "1"}),
+        ("Link", {"new_path": "second", "request_id": "1"}),
+    ],
+)
+async def test_a_name_that_is_replaced_during_a_call_is_never_missing(
+    site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch, method: str, fields: dict[str, object]
+) -> None:
+    await site.admin.make_volume("no-trash", trash_days=0)
+    for name in ("current", "next"):
+        await meta.Symlink(name, "no-trash", target=name)
+    lookup, replacements = User._lookup, ["next"]
+
+    async def look_up_and_replace(*arguments):
+        attr = await lookup(*arguments)
+        if replacements:
+            await meta.Rename(replacements.pop(), "no-trash", new_path="current")
+            await meta.MkDir("the next entry reaps the old link")
+            await until(lambda: site.server.store.get(keys.inode(attr.ino)) is None)
+        return attr
+
+    monkeypatch.setattr(User, "_lookup", look_up_and_replace)
+    await refused(getattr(meta, method)("current", "no-trash", **fields), errno.EAGAIN)
+    await getattr(meta, method)("current", "no-trash", **fields)
