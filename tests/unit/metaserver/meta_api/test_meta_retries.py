@@ -148,7 +148,7 @@ async def test_a_name_that_is_replaced_during_a_call_is_never_missing(
     await site.admin.make_volume("no-trash", trash_days=0)
     for name in ("current", "next"):
         await meta.Symlink(name, "no-trash", target=name)
-    lookup, replacements = User._lookup, ["next"]
+    lookup, replacements = User._lookup, ["next"]  # noqa: SLF001
 
     async def look_up_and_replace(*arguments):
         attr = await lookup(*arguments)
