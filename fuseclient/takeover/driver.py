@@ -163,7 +163,7 @@ class RecordingDriver(KernelDriver):
         if first is None:
             return self._write_data(port, ino, request, caller)
         request.data.release()
-        return port.operations.written_before(ino, request.fh, request.offset, first.count)
+        return port.operations.written_before(ino, request.fh, request.offset, first.bytes_done)
 
     def _answer_later(
         self,
@@ -183,12 +183,12 @@ class RecordingDriver(KernelDriver):
 
     # --- answers
 
-    def _send(self, unique: int, route: Route, ino: int, value: Any, reply: Reply) -> None:
+    def _send(self, unique: int, route: Route, ino: int, pid: int, value: Any, reply: Reply) -> None:
         if route.opcode in _OPENING:
             file, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
             if (volume := self._tree.volume_of(file)) is not None:
                 volume.records.opened(file, opened.fh, unique & _NUMBER)
-        super()._send(unique, route, ino, value, reply)
+        super()._send(unique, route, ino, pid, value, reply)
         if self._recorded.open:
             self._recorded.answered(unique & _NUMBER)
 

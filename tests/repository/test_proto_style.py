@@ -22,7 +22,7 @@ def reserved_numbers(code: str) -> Iterator[int]:
 
 def problems(text: str) -> Iterator[str]:
     """Yield the violations in a .proto file. A oneof may get new fields later, so it is ordered apart from its message."""
-    blocks: list[tuple[str, list[int], list[int]]] = []  # the heading, its own numbers, and reserved or oneof numbers
+    blocks: list[tuple[str, list[int], list[int], list[int]]] = []  # the heading; its own, oneof and reserved numbers
     for above, line in pairwise(["", *map(str.strip, text.splitlines())]):
         code = line.partition("//")[0].strip()
         if re.search(r"[;{].", re.sub(r'".*?"', "", code).removesuffix("{}")):
@@ -34,16 +34,20 @@ def problems(text: str) -> Iterator[str]:
         if number:
             blocks[-1][1].append(int(number[1]))
         elif code.startswith("reserved "):
-            blocks[-1][2].extend(reserved_numbers(code))
+            blocks[-1][3].extend(reserved_numbers(code))
         elif code.endswith("{"):
-            blocks.append((code, [], []))
+            blocks.append((code, [], [], []))
         elif code == "}":
-            heading, own, others = blocks.pop()
+            heading, own, in_oneofs, reserved = blocks.pop()
             if own != sorted(own):
                 yield f"out of order: {heading}"
             if heading.startswith("oneof "):
                 blocks[-1][2].extend(own)
-            elif heading.startswith("message ") and max(own + others, default=0) != len(own + others):
+            elif heading.startswith("message ") and {*range(1, max(own + in_oneofs, default=0))} - {
+                *own,
+                *in_oneofs,
+                *reserved,
+            }:
                 yield f"a number is neither used nor reserved: {heading}"
 
 
@@ -55,7 +59,7 @@ def test_fields_are_commented_and_numbered_in_order(path: Path) -> None:
 @pytest.mark.parametrize(
     ("body", "expected"),
     [
-        ("reserved 1, 3 to 4;\n// A.\nbool a = 2;\noneof kind {\n// B.\nbool b = 5;\n}", []),
+        ("reserved 1, 3 to 4, 9;\n// A.\nbool a = 2;\noneof kind {\n// B.\nbool b = 5;\n}", []),
         ("// A.\nbool a = 1; bool b = 2;", ["not alone on its line"]),
         ("bool a = 1;", ["no comment above"]),
         ("// A.\nbool a = 2;\n// B.\nbool b = 1;", ["out of order"]),

@@ -21,7 +21,7 @@ from tests.kit.core.core_world import World
 def listed(world: World, asked: pb.ListSnapshots) -> list[tuple[bytes, int, bool]]:
     found, page = list[pb.SnapshotInfo](), pb.Response()
     while not page.eof:
-        asked.after, page = page.first, pb.Response()
+        asked.after, page = page.next_after, pb.Response()
         snapshot_list.page(world.txn, None, asked, page)
         found += page.snapshots
     return [(one.name, one.frees, bool(one.frees_next)) for one in found]
@@ -99,7 +99,8 @@ async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(mo
         root = world.root
 
         async def read(self, request: pb.Request) -> pb.Response:
-            snapshot_list.page(world.txn, None, request.list_snapshots, page := pb.Response())
+            kind = request.WhichOneof("op")
+            snapshot_list.ANSWERS[kind](world.txn, None, getattr(request, kind), page := pb.Response())
             return page
 
         change = read
