@@ -7,13 +7,13 @@ LIBRARIES := .venv-ecosystem
 DLIO   := .venv-dlio
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
 IMAGE  ?= localhost/keelfs:$(VERSION)
-COMPILE := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock' pyproject.toml
-PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
+LOCK   := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock'
+COMPILE := $(LOCK) pyproject.toml
 
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check formats lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -187,16 +187,21 @@ jepsen-long: setup-dev ## every workload under every nemesis: hours
 	$(BIN)/python -m jepsen matrix long
 
 protos: setup-dev ## regenerate the checked-in protobuf code
-	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I. --python_out=. --grpc_python_out=. --mypy_out=quiet:. --mypy_grpc_out=quiet:. $(PROTOS)
+	.ci/protos code .
+	.ci/protos stubs .
 
 protos-check: setup-dev ## the checked-in protobuf code is what the .proto files give
 	.ci/protos-check
+
+formats: setup-dev ## write the stored examples in tests/formats, for this version or RELEASE=X.Y.Z; it refuses a released one
+	$(BIN)/python -m tests.formats $(or $(RELEASE),$(VERSION))
 
 lock: setup-dev  ## pin the dependencies anew
 	$(COMPILE) --group build --extra dashboard --extra gateway -o requirements.lock
 	$(COMPILE) --group build --extra dev -c requirements.lock -o requirements-dev.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements-dev.lock -o requirements-image.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements-dev.lock -o requirements-deb.lock
+	$(LOCK) --group protoc --no-deps --python-version 3.11 -o requirements-protoc.lock
 
 clean:           ## remove what setup and tests made
 	rm -rf $(VENV) $(LIBRARIES) $(DLIO) .mypy_cache .ruff_cache .pytest_cache .hypothesis
