@@ -1,6 +1,6 @@
 """What health checks are told: that a node serves clients, and that it can be administered.
 
-"" and CLIENTS are SERVING where clients are answered, so only at the leader. Admin is SERVING on every node that knows a leader
+"" is SERVING only at the leader. Meta and Admin are SERVING on every node that knows a leader
 and whose state is nearly as new as the log that it knows of.
 """
 
@@ -12,11 +12,10 @@ from typing import Any, Final
 
 from grpc_health.v1 import health, health_pb2
 
-from keelfs.metaserver.port.ports import ADMIN_SERVICE
+from keelfs.metaserver.port.ports import ADMIN_SERVICE, META_SERVICE
 from keelfs.raft.api import ReplicatorStatus
 
 INTERVAL_S: Final = 0.25
-CLIENTS: Final = "keelfs.meta.v1.Meta"
 #: Entries that a state may be behind: a second or two of load.
 LAG_MAX: Final = 10_000
 
@@ -67,7 +66,7 @@ class HealthService:
         if self._told == (clients, admin):
             return
         self._told = (clients, admin)
-        for service, serving in (("", clients), (CLIENTS, clients), (ADMIN_SERVICE, admin)):
+        for service, serving in (("", clients), (META_SERVICE, admin), (ADMIN_SERVICE, admin)):
             await self.answers.set(service, _SERVING if serving else _NOT_SERVING)
         self.answers.wake_watchers()
 

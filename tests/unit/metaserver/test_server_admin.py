@@ -15,8 +15,7 @@ from keelfs.core import keys, reads
 from keelfs.core.model import Extent
 from keelfs.metaserver.admin.inode_info import object_keys
 from keelfs.metaserver.admin.status import pending_deletion_counts
-from keelfs.metaserver.port.health import CLIENTS
-from keelfs.metaserver.port.ports import ADMIN_SERVICE
+from keelfs.metaserver.port.ports import ADMIN_SERVICE, META_SERVICE
 from keelfs.protos import admin_pb2, meta_pb2
 from keelfs.protos.meta_pb2 import End
 from tests.kit.servers.stream_peer import ino_of, serving
@@ -147,7 +146,7 @@ async def test_object_keys_are_those_of_the_blocks_that_an_extent_uses():
 async def test_health_and_reflection_are_on_the_admin_port(tmp_path):
     async with serving(tmp_path) as harness, grpc.aio.insecure_channel(harness.admin) as channel:
         stub = health_pb2_grpc.HealthStub(channel)
-        for service in ("", CLIENTS, ADMIN_SERVICE):
+        for service in ("", META_SERVICE, ADMIN_SERVICE):
             reply = await stub.Check(health_pb2.HealthCheckRequest(service=service))
             assert reply.status == health_pb2.HealthCheckResponse.SERVING
         listing = reflection_pb2.ServerReflectionRequest(list_services="")

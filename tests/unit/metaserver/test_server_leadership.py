@@ -11,8 +11,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from keelfs.metaserver.port.health import CLIENTS
-from keelfs.metaserver.port.ports import ADMIN_SERVICE
+from keelfs.metaserver.port.ports import ADMIN_SERVICE, META_SERVICE
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, meta_pb2
 from keelfs.protos.meta_pb2 import End
@@ -83,14 +82,16 @@ async def test_health_says_who_serves_clients(tmp_path):
     async def serving(harness):
         async with grpc.aio.insecure_channel(harness.admin) as channel:
             stub = health_pb2_grpc.HealthStub(channel)
-            replies = [await stub.Check(health_pb2.HealthCheckRequest(service=one)) for one in ("", CLIENTS, ADMIN_SERVICE)]
+            replies = [
+                await stub.Check(health_pb2.HealthCheckRequest(service=one)) for one in ("", META_SERVICE, ADMIN_SERVICE)
+            ]
         return [reply.status == health_pb2.HealthCheckResponse.SERVING for reply in replies]
 
     async with cluster(tmp_path, leader=None) as nodes:
         assert await serving(nodes["n1"]) == [False, False, False]
         for leader, other in (("n1", "n2"), ("n2", "n1")):
             nodes.log.lead(leader)
-            for name, expected in ((leader, [True, True, True]), (other, [False, False, True])):
+            for name, expected in ((leader, [True, True, True]), (other, [False, True, True])):
                 deadline = asyncio.get_running_loop().time() + 60
                 while (told := await serving(nodes[name])) != expected:
                     assert asyncio.get_running_loop().time() < deadline, told
