@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import errno
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -28,10 +30,40 @@ class Call:
     tenant: Tenant | None  # if these are mount grants: the handler must confine the call with it
     abort: Callable[..., Awaitable[Any]]
     write: Callable[[Any], Awaitable[None]]
-    ended: Denied | AdminError | None = None  # why a stream must end
     is_polling: bool = False  # for a dashboard's page, which repeats it: it must be cheap, and disturb no leaseholder
     #: Raises Denied or AdminError if one of `grants` is gone. Call it after each wait for leaseholders.
     require_grants: Callable[[], None] = lambda: None
+    _interruption: Denied | AdminError | None = None
+    _scope: asyncio.Timeout | None = None  # while the call may be cancelled
+
+    @contextlib.asynccontextmanager
+    async def interruptible(self) -> AsyncIterator[None]:
+        """Run a block that `interrupt` can end."""
+        try:
+            async with asyncio.timeout(None) as self._scope:
+                yield
+        except TimeoutError as error:
+            if self._interruption is None:
+                raise
+            raise self._interruption from error
+        finally:
+            self._scope = None
+
+    def interrupt(self, why: Denied | AdminError) -> None:
+        """End the call with an error, at once or after the message that is being sent."""
+        if self._interruption is None:
+            self._interruption = why
+            if self._scope is not None:
+                self._scope.reschedule(0)
+
+    async def send(self, reply: bytes) -> None:
+        """Write a reply. This is not interrupted, because gRPC cannot reliably send a status after a cancelled write."""
+        if self._interruption is None:
+            scope, self._scope = self._scope, None
+            await self.write(reply)
+            self._scope = scope
+        if self._interruption is not None:
+            raise self._interruption
 
     @property
     def identity(self) -> str:
@@ -61,4 +93,5 @@ class AdminConnection(NamedTuple):
 
     caller: RemoteCaller
     close: Callable[[], None]
-    on_token: Callable[[RemoteCaller], None]  # a call with this token was authorized
+    on_authorized: Callable[[RemoteCaller], None]  # a call of this caller has begun, or still has its grants
+    holding: Callable[[int], contextlib.AbstractContextManager[None]]  # counts a request of this size as unfinished

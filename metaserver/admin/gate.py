@@ -59,7 +59,7 @@ from keelfs.raft.membership import SINGLE_NAME
 _log = get_logger(__name__)
 
 REVIEW_S: Final = 1.0
-#: A stream that must end says why with its next message. If it has none within this time, its connection is closed.
+#: If a stream must end, and its client does not take the current message within this time, its connection is closed.
 GRACE_S: Final = 3.0
 CATCH_UP_S: Final = 2.0
 #: Calls under way of one name that is neither an administrator nor a mirror.
@@ -83,24 +83,26 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         handler = await continuation(handler_call_details)
-        if handler is None:
-            return None
-        # On the wire, a unary reply is a stream of one. As such, its call counts until the client has taken the reply.
-        serve = partial(self._serve, handler_call_details.method, handler)
-        if handler.request_streaming:
-            return grpc.stream_stream_rpc_method_handler(serve)
-        return grpc.unary_stream_rpc_method_handler(serve)
+        # On the wire, a unary message is a stream of one. As such, its call counts until the client has taken the reply.
+        # And gRPC would keep a unary call for ever if its request ended without a message.
+        return grpc.stream_stream_rpc_method_handler(partial(self._serve, handler_call_details.method, handler))
 
-    async def _serve(self, path: str, handler: Any, raw: Any, context: Any) -> None:
+    async def _serve(self, path: str, handler: Any, requests: AsyncIterator[bytes], context: Any) -> None:
         """Authorize a call, and answer or relay it. Abort it if the gate or its handler refuses it."""
         connection = self.connections.get(context.peer())
         if connection is None:
             await abort(AdminError(errno.EAGAIN, "unavailable", "the connection is closed"), self, context)
+        if handler is None:
+            with connection.holding(0):
+                await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this server has no such method")
+        raw = b"" if handler.request_streaming else await context.read()
         method, caller = path.rpartition(".")[2].replace("/", "."), connection.caller
         metadata = dict(context.invocation_metadata() or ())
         try:
             with contextlib.ExitStack() as ending:
-                request = (_decode_each if handler.request_streaming else _decode)(method, handler, raw)
+                request = (
+                    _decode_each(method, handler, requests) if handler.request_streaming else _decode(method, handler, raw)
+                )
                 caller = relay.original_caller(self._policy, caller, metadata)
                 caller = self._authenticate(caller, metadata.get(relay.TOKEN_KEY), volume_named(method, request))
                 if caller.token is not None and (method not in PUBLIC or ADDRESS_KEY in metadata):
@@ -110,21 +112,20 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                     authorize_visit(method, caller)
                 self._count(method, caller, ending)
                 call = self._call(method, request, caller, await self._authorize(method, caller, request), context)
-                if caller.token is not None:
-                    connection.on_token(caller)
+                connection.on_authorized(caller)
                 route = None if handler.request_streaming else self._route(method, request, call.grants, metadata)
                 if handler.response_streaming and not caller.insecure:
                     ending.callback(self._reviews.start(self._review(call, connection)).cancel)
                 if RULES[method].logged:
                     _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
-                if route is not None:
-                    await self.relay.forward(route, path, raw, metadata, call)
-                else:
-                    await self._answer(method, handler, request, call)
-        except Denied as refusal:
-            await abort(self._refuse(refusal, caller, method), self, context)
-        except AdminError as error:
-            await abort(error, self, context)
+                async with call.interruptible():
+                    if route is not None:
+                        await self.relay.forward(route, path, raw, metadata, call)
+                    else:
+                        await self._answer(method, handler, request, call)
+        except (Denied, AdminError) as error:
+            with connection.holding(len(raw or b"")):  # this waits if the client does not read
+                await abort(self._refuse(error, caller, method) if isinstance(error, Denied) else error, self, context)
 
     async def _answer(self, method: str, handler: Any, request: Any, call: Call) -> None:
         """Run a call's handler at this node, and write its replies."""
@@ -134,10 +135,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         if inspect.isasyncgenfunction(inner):
             async with contextlib.aclosing(inner(request, call)) as pieces:
                 async for piece in pieces:
-                    if call.ended is not None:
-                        raise call.ended
                     require_unmoved()
-                    await call.write(handler.response_serializer(piece))
+                    await call.send(handler.response_serializer(piece))
             require_unmoved()
         else:
             reply = await inner(request, call)
@@ -146,7 +145,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 await downlinks.applied()
             if call.role is Role.OPERATOR and (hide := RULES[method].hide) is not None:
                 hide(reply)
-            await call.write(handler.response_serializer(reply))
+            await call.send(handler.response_serializer(reply))
 
     def _call(self, method: str, request: object, caller: RemoteCaller, grants: tuple[Grant, ...], context: Any) -> Call:
         call = Call(caller, grants, None, context.abort, context.write)
@@ -295,9 +294,10 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         try:
             while True:  # grants also expire
                 call.require_grants()
+                connection.on_authorized(call.caller)
                 await asyncio.sleep(REVIEW_S)
         except (Denied, AdminError) as refusal:
-            call.ended = refusal
+            call.interrupt(refusal)
         # A follower's connection also carries the calls of others. Its own review closes that of the caller.
         if (call.caller.dashboard or call.caller).relay is None:
             await asyncio.sleep(GRACE_S)
@@ -309,8 +309,10 @@ async def _decode_each(method: str, handler: Any, requests: AsyncIterator[bytes]
         yield _decode(method, handler, raw)
 
 
-def _decode(method: str, handler: Any, raw: bytes) -> Any:
+def _decode(method: str, handler: Any, raw: Any) -> Any:
     """Decode a request. Raises AdminError."""
+    if not isinstance(raw, bytes):
+        raise AdminError(errno.EINVAL, "bad-request", "the call has ended without a request")
     if method in PUBLIC and len(raw) > PUBLIC_BYTES_MAX:
         raise AdminError(errno.E2BIG, "bad-request", f"the request is longer than {PUBLIC_BYTES_MAX} bytes, which is the limit")
     try:

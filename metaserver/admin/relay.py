@@ -7,7 +7,6 @@ come back unchanged.
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -108,18 +107,13 @@ async def _copy_replies(replies: Any, route: Route, call: Call) -> None:
         if route.is_current():
             alarm.set(_CHECK_S)
         else:
-            limit.reschedule(0)
+            call.interrupt(_interrupted("the leader has changed"))
 
     alarm = Alarm(check_route)
     try:
-        async with asyncio.timeout(None) as limit:
-            alarm.set(_CHECK_S)
-            async for reply in replies:
-                if call.ended is not None:
-                    raise call.ended
-                await call.write(reply)
-    except TimeoutError as error:
-        raise _interrupted("the leader has changed") from error
+        alarm.set(_CHECK_S)
+        async for reply in replies:
+            await call.send(reply)
     finally:
         alarm.close()
         replies.cancel()

@@ -20,13 +20,14 @@ browsers cannot take the places of administrators.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import secrets
 import socket
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
@@ -35,15 +36,24 @@ import grpc
 from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.core.access.grant import NODE
 from keelfs.metaserver.access.caller import RemoteCaller, of_connection
 from keelfs.metaserver.admin.base_service import code_of
 from keelfs.metaserver.admin.call import AdminConnection
 from keelfs.metaserver.admin.gate import Gate
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.limits.call_shares import NAMES, CallShares, accounts_of
+from keelfs.metaserver.limits.call_shares import NAMES, CallShares
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
-from keelfs.metaserver.port.request_heads import SETTINGS, BadHead, FirstHead, NotHttp2, RequestHeads
+from keelfs.metaserver.port.request_heads import (
+    HEAD_BYTES_MAX,
+    SETTINGS,
+    BadHead,
+    FirstHead,
+    NotHttp2,
+    RequestHeads,
+    limit_streams,
+)
 from keelfs.raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
@@ -53,7 +63,10 @@ _log = get_logger(__name__)
 
 _HTTP1_METHODS: Final = (b"GET ", b"HEAD ", b"POST ", b"PUT ", b"OPTIONS ")
 CALLS_MAX: Final = 4096  # under way at a time
-#: Of one name's requests that have not fully arrived. Each counts as 64 KiB and its data, so it cannot take all calls either.
+#: Clients are asked to queue further calls, so that a burst stays within the other limits. Half as many without a certificate.
+CALLS_PER_CONNECTION: Final = 100
+#: Of one name's requests that have not fully arrived, or whose refusal it has not read.
+#: Each counts as 64 KiB and its data, so it cannot take all calls either.
 UNFINISHED_BYTES_MAX: Final = 16 << 20
 TRUSTED_BYTES_MAX: Final = 192 << 20  # the same for administrators and mirrors
 _WRITE_HIGH_BYTES: Final = 128 << 10
@@ -119,7 +132,7 @@ class AdminPort:
 
     def review(self, accepts: Callable[[Verified | None], bool]) -> None:
         """End the connections whose certificate or token is no longer accepted."""
-        for shown, close, _ in tuple(self.connections.values()):
+        for shown, close, *_ in tuple(self.connections.values()):
             if not accepts(shown.certificate):
                 self.refused(shown.address, "its certificate has expired, or its CA is no longer trusted")
                 close()
@@ -136,10 +149,16 @@ class AdminPort:
         self._bearers[client] = bearer
 
     def renew_bearer(self, client: _Client, bearer: RemoteCaller) -> bool:
-        """Let a token keep a connection open, if it has the same owner as the token for which the connection counts."""
-        if is_renewal := client in self._bearers and accounts_of(self._bearers[client]) == accounts_of(bearer):
-            self._bearers[client] = bearer
-        return is_renewal
+        """Count a connection for another token. False if that token has no room for it."""
+        if (previous := self._bearers.get(client)) is None:
+            return False
+        self.remove_bearer(client)
+        try:
+            self.add_bearer(client, bearer)
+        except AdminError:
+            self.add_bearer(client, previous)
+            return False
+        return True
 
     def remove_bearer(self, client: _Client) -> None:
         if (bearer := self._bearers.pop(client, None)) is not None:
@@ -249,6 +268,7 @@ class _Client(_Side):
         self._is_browser = False
         self._heads = RequestHeads()
         self._counted_bytes = 0
+        self._streams_max = 0  # to add to gRPC's first frame; its own option would apply to all connections
         self._server = _Server(self)
         self._early: bytes | None = b""  # received before the connection to gRPC was made; None afterwards
         self._deadline = Alarm(self.abort)
@@ -258,7 +278,9 @@ class _Client(_Side):
         self._caller = caller = of_connection(transport)
         self._opening.made(cast("asyncio.Transport", transport), caller.name)
         self._deadline.set(self._opening.limits.opening_s)
-        self._port.connections[_ABSTRACT + self._name] = AdminConnection(caller, self.abort, self._on_token)
+        self._port.connections[_ABSTRACT + self._name] = AdminConnection(caller, self.abort, self._on_authorized, self._holding)
+        if not (caller.insecure or caller.name.startswith(NODE)):  # a node relays the calls of many clients
+            self._streams_max = CALLS_PER_CONNECTION if caller.name else CALLS_PER_CONNECTION // 2
         if not (caller.insecure or caller.name):
             self._first_head = FirstHead()
         if (name := caller.name) and not self._opening.identify(name):
@@ -329,10 +351,7 @@ class _Client(_Side):
             else:
                 self.abort()
             return
-        more, self._counted_bytes = self._heads.unfinished_bytes - self._counted_bytes, self._heads.unfinished_bytes
-        if not self._port.hold(self._caller, more):
-            self._port.refused(self._opening.peer, "its identity has too many bytes of unfinished requests")
-            self.abort()
+        if not self._count_unfinished():
             return
         # Only a whole request proves a real client. Until then, the connection has a time limit and can be displaced.
         if self._heads.begun and self._deadline.is_set and self._caller.token is None:
@@ -340,6 +359,34 @@ class _Client(_Side):
             self._opening.settled()
         if passed:
             self._server.write(passed)
+
+    def reply(self, data: bytes) -> None:
+        """Pass on data from gRPC or the dashboard."""
+        if self._transport is not None and not self._is_browser:
+            if self._streams_max:
+                data, self._streams_max = limit_streams(data, self._streams_max), 0
+            self._heads.note_replies(data)
+            self._count_unfinished()
+        self.write(data)
+
+    def _count_unfinished(self) -> bool:
+        more, self._counted_bytes = self._heads.unfinished_bytes - self._counted_bytes, self._heads.unfinished_bytes
+        return not more or self._hold(more)
+
+    def _hold(self, more: int) -> bool:
+        """Count more or fewer bytes of unfinished requests. Beyond the limit, abort the connection and return False."""
+        if not (fits := self._port.hold(self._caller, more)):
+            self._port.refused(self._opening.peer, "its identity has too many bytes of unfinished requests")
+            self.abort()
+        return fits
+
+    @contextlib.contextmanager
+    def _holding(self, size: int) -> Iterator[None]:
+        self._hold(HEAD_BYTES_MAX + size)
+        try:
+            yield
+        finally:
+            self._hold(-HEAD_BYTES_MAX - size)
 
     def _withhold(self, head: FirstHead, data: bytes) -> None:
         """Keep data from gRPC, and have the token checked once it has arrived. Raises BadHead."""
@@ -374,8 +421,8 @@ class _Client(_Side):
         """Give the client as long to show a new token as it had for its first."""
         self._deadline.set(self._opening.limits.opening_s)
 
-    def _on_token(self, bearer: RemoteCaller) -> None:
-        if not self._is_closing and self._port.renew_bearer(self, bearer):
+    def _on_authorized(self, caller: RemoteCaller) -> None:
+        if self._deadline.is_set and not self._is_closing and self._port.renew_bearer(self, caller):
             self._deadline.cancel()
 
     def pause_writing(self) -> None:
@@ -416,7 +463,7 @@ class _Server(_Side):
         self._client = client
 
     def data_received(self, data: bytes) -> None:
-        self._client.write(data)
+        self._client.reply(data)
 
     def pause_writing(self) -> None:
         self._client.hold_back()

@@ -29,6 +29,7 @@ _FRAMES_MAX: Final = 64  # of one head, which is scanned again whenever more of 
 _DATA: Final = 0
 _HEADERS: Final = 1
 _RST_STREAM: Final = 3
+_SETTINGS: Final = 4
 _GOAWAY: Final = 7
 _CONTINUATION: Final = 9
 _END_STREAM: Final = 0x1
@@ -36,6 +37,8 @@ _END_HEADERS: Final = 0x4
 _PADDED: Final = 0x8
 _PRIORITY: Final = 0x20
 _FRAME_HEADER: Final = 9
+_MAX_CONCURRENT_STREAMS: Final = b"\0\3"
+_UNQUOTED: Final = " #$&+,/:;=?@"  # Node.js does not decode most of these in a status message
 _NOT_PRINTABLE: Final = re.compile(rb"[^ -~]")
 
 
@@ -60,6 +63,7 @@ class RequestHeads:
         self.unfinished_bytes = 0
         self._unfinished: dict[bytes, int] = {}  # by stream
         self._arriving = 0  # of a request whose last frame has begun
+        self._reply_held, self._reply_ahead = b"", 0  # the same as `_held` and `_ahead`, for gRPC's frames
 
     def passable(self, data: bytes) -> bytes:
         """Process received data, and return the part that may be forwarded. Raises BadHead."""
@@ -86,10 +90,19 @@ class RequestHeads:
             raise BadHead(f"the head of a request is longer than {HEAD_BYTES_MAX} bytes")
         return data[:at]
 
+    def note_replies(self, data: bytes) -> None:
+        """Process gRPC's data. It resets a call that ends before its request, and the client then never finishes that."""
+        data, at = self._reply_held + data, self._reply_ahead
+        while len(data) - at >= _FRAME_HEADER:
+            if data[at + 3] == _RST_STREAM:
+                self.unfinished_bytes -= self._unfinished.pop(data[at + 5 : at + _FRAME_HEADER], 0)
+            at += _FRAME_HEADER + int.from_bytes(data[at : at + 3], "big")
+        self._reply_held, self._reply_ahead = data[at:], max(at - len(data), 0)
+
     def _count(self, header: bytes, size: int, *, is_whole: bool) -> None:
         """Count a frame against its request. A request that ends with a partial frame counts until that has arrived."""
         kind, stream = header[3], bytes([header[5] & 0x7F]) + header[6:]
-        if kind in (_DATA, _HEADERS):
+        if kind == _HEADERS or (kind == _DATA and stream in self._unfinished):  # gRPC discards other data
             size = HEAD_BYTES_MAX if kind == _HEADERS else size  # a short head can decode to this much
             self._unfinished[stream] = self._unfinished.get(stream, 0) + size
             self.unfinished_bytes += size
@@ -160,10 +173,19 @@ class FirstHead(RequestHeads):
     def refusal(self, code: int, error: AdminError) -> bytes:
         """The frames that fail the first call with a gRPC status, and send later calls to a new connection."""
         head: dict[bytes | str, bytes | str] = {":status": "200", "content-type": "application/grpc", "grpc-status": str(code)}
-        head |= {"grpc-message": quote(str(error)[:1000], errors="replace")}
+        head |= {"grpc-message": quote(str(error)[:1000], _UNQUOTED, errors="replace")}
         head |= {"keelfs-errno": str(error.errno), "keelfs-reason": error.reason}
         trailers = _frame(_HEADERS, _END_HEADERS | _END_STREAM, self._stream, Encoder().encode(head, huffman=False))
         return SETTINGS + _frame(_GOAWAY, 0, bytes(4), self._stream + bytes(4)) + trailers
+
+
+def limit_streams(first: bytes, count: int) -> bytes:
+    """Add a limit of concurrent calls to the settings in a server's first data. Other data is returned unchanged."""
+    end = _FRAME_HEADER + int.from_bytes(first[:3], "big")
+    if len(first) < end or first[3] != _SETTINGS:
+        return first
+    settings = first[_FRAME_HEADER:end] + _MAX_CONCURRENT_STREAMS + count.to_bytes(4, "big")
+    return _frame(_SETTINGS, 0, bytes(4), settings) + first[end:]
 
 
 def _frame(kind: int, flags: int, stream: bytes, payload: bytes) -> bytes:

@@ -20,7 +20,7 @@ from tests.kit.servers.mirrored import copied, equal
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.access.token_site import LIMIT, signed
-from tests.unit.metaserver.admin_calls import Failure, line
+from tests.unit.metaserver.admin_calls import Failure, is_denied, line, token_line
 
 pytestmark = pytest.mark.full
 
@@ -60,6 +60,31 @@ async def test_a_mount_through_a_mirror_stays_in_its_directory_and_ends_with_its
         with pytest.raises(Exception, match="bob has no grant"):
             await copy.client("bob").peer(subdir=b"own")
         assert (await at_mirror.ok("Mirror.Promote")).complete
+
+
+async def test_a_token_makes_public_calls_at_a_mirror_until_the_source_revokes_it(tmp_path):
+    async with mirrored(tmp_path) as (source, copy), line(source.admin) as admin:
+        await admin.ok("Meta.MkDir", volume="vol", path="team")
+        outside = (await admin.ok("Meta.MkDir", volume="vol", path="other")).attributes.inode
+        await equal(source, copy)
+        await until(lambda: not copy.server.leader_state.follower.source_report.trouble)
+        token = signed(source.certs, "admin", limit=LIMIT | {"name": "admin"})
+        async with token_line(copy.admin.admin, source.certs, token) as call:
+            await call.ok("Meta.MkDir", volume="vol", path="team/new", request_id="1")
+            await call.ok("Meta.GetAttr", volume="vol", path="team/new")
+            await call.ok("Admin.GetQuota", volume="vol", path=b"team")
+            watch = call.start("Changelog.Watch", volume="vol", path=b"team", now=True)
+            await watch.read()
+            await call.ok("Meta.Create", volume="vol", path="team/file")
+            while not (await watch.read()).changes:
+                pass
+            for method in ("Meta.RmDir", "Admin.GetQuota", "Changelog.Watch"):
+                assert is_denied(await call(method, volume="vol", path=b"other"))
+            assert "ENOENT" in (await call("Meta.MkDir", volume="vol", inode=outside, path="new")).text
+            await admin.ok("Admin.RevokeToken", token=token)
+            assert isinstance(await call("Meta.RmDir", volume="vol", path="team/new"), Failure)
+            await equal(source, copy)
+            assert (await call("Meta.GetAttr", volume="vol", path="team")).reason == "unauthenticated"
 
 
 async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from types import SimpleNamespace
 
-import grpc
 import pytest
 
 from keelfs.core.access.grant import Mode, Role
@@ -197,14 +196,14 @@ async def test_revocation_ends_a_stream_and_says_why(site, monkeypatch):
         assert is_denied(await outcome_of(stream))
 
 
-async def test_a_silent_stream_loses_its_connection(site, monkeypatch):
+async def test_a_silent_stream_ends_with_its_grant(site, monkeypatch):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
-    monkeypatch.setattr(gate, "GRACE_S", 0.01)
+    monkeypatch.setattr(gate, "GRACE_S", 60)
     async with line(site.client("operator")) as call:
         stream = call.start("Health.Watch")
         await stream.read()
         await site.revoke("operator")
-        assert (await outcome_of(stream)).code is grpc.StatusCode.UNAVAILABLE
+        assert is_denied(await outcome_of(stream))
         assert isinstance(await call("Admin.Status"), Failure)
 
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import itertools
 import ssl
 import time
 from dataclasses import replace
@@ -18,7 +19,7 @@ from hpack import Encoder
 from keelfs.metaserver.admin import gate, relay
 from keelfs.metaserver.port import admin_port
 from keelfs.metaserver.port.health import HealthService
-from keelfs.metaserver.port.request_heads import FIRST_BYTES_MAX, PREFACE, SETTINGS, BadHead, FirstHead
+from keelfs.metaserver.port.request_heads import FIRST_BYTES_MAX, PREFACE, SETTINGS, BadHead, FirstHead, _frame
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 from keelfs.protos.visitor import ADDRESS_KEY
@@ -31,6 +32,7 @@ from tests.unit.metaserver.admin_calls import METHODS, bearing, changes, is_deni
 __all__ = ["site"]  # a fixture
 
 UNAUTHENTICATED = (grpc.StatusCode.UNAUTHENTICATED, "unauthenticated")
+CHECK = "/grpc.health.v1.Health/Check"
 OWN = {"volume": "vol", "path": b"a"}
 ALLOWED = {
     "Admin.GetQuota": OWN,
@@ -188,10 +190,103 @@ async def test_strangers_displace_only_each_other(site):
             reader, writer = await asyncio.open_connection(host, int(number), ssl=tls)
             stack.callback(writer.transport.abort)
             writer.write(PREFACE + SETTINGS + headers(b"\x83"))
-            await reader.readuntil(b"unauthenticated")
+            assert b"certificate, or" in await reader.readuntil(b"unauthenticated"), "Node.js would show %2C"
         assert len(port._bearers) == 1
         await until(lambda: port.counts()[1] <= 4 + 1)
         await admin.ok("Admin.Status")
+
+
+async def test_the_end_of_one_token_spares_the_others_on_its_connection(site, monkeypatch):
+    monkeypatch.setattr(gate, "REVIEW_S", 0.01)
+    port, watches = set_limits(site, opening_s=600), []
+    texts = [token(site), token(site, "admin")]
+    async with bearer(site, "") as call, line(site.admin) as admin:
+        for text in texts:
+            call.metadata = bearing(text)
+            watches.append(call.start("Health.Watch"))
+            await watches[-1].read()
+        await admin.ok("Admin.RevokeToken", token=texts[0])
+        assert (await outcome_of(watches[0]))[:2] == UNAUTHENTICATED
+        (client,) = port._bearers
+        port.review(lambda _: True)
+        await until(lambda: not client._deadline.is_set, "the other token to take the connection over")
+        assert port._bearers[client].name == "admin"
+        assert not watches[1].done()
+
+
+async def test_a_client_queues_a_burst_instead_of_exceeding_its_limits(site, monkeypatch):
+    monkeypatch.setattr(admin_port, "CALLS_PER_CONNECTION", 4)
+    monkeypatch.setattr(admin_port, "UNFINISHED_BYTES_MAX", 1 << 20)
+    async with bearer(site, token(site)) as call:
+        await call.ok("Health.Check")
+        # Like Node.js, this sends all the heads that it may before the first message.
+        check = call._channel.stream_unary(CHECK)
+        burst = [check(metadata=call.metadata, timeout=60) for _ in range(20)]
+        await until(lambda: site.server.ports._grpc._unfinished or burst[0].done())
+        await asyncio.gather(*(started.write(b"") for started in burst))
+        await asyncio.gather(*burst)
+
+
+async def test_a_call_that_the_server_ends_first_stops_counting_as_unfinished(site):
+    async with bearer(site, token(site)) as call:
+        outcome = await outcome_of(call._channel.stream_stream("/no/such")(metadata=call.metadata))
+        assert outcome.code is grpc.StatusCode.UNIMPLEMENTED
+        await until(lambda: not site.server.ports._grpc._unfinished)
+
+
+async def test_a_call_without_a_request_is_refused(site):
+    async with channel(site.admin.admin, site.admin.credentials) as opened:
+        assert (await refused(opened.stream_unary(CHECK)(iter(()), timeout=20)))[1] == "bad-request"
+
+
+@contextlib.asynccontextmanager
+async def deaf_client(site):
+    """Yield a function that starts a call with a token. The client's flow-control window takes no reply."""
+    host, _, number = site.admin.admin.rpartition(":")
+    _, writer = await asyncio.open_connection(host, int(number), ssl=ssl.create_default_context(cafile=site.certs / "ca.crt"))
+    encoder, streams = Encoder(), itertools.count(1, 2)
+    head = {":method": "POST", ":scheme": "https", ":authority": "x", "te": "trailers", "content-type": "application/grpc"}
+    head.update(bearing(token(site)))
+
+    def start(path: str) -> None:
+        stream = next(streams).to_bytes(4, "big")
+        writer.write(_frame(1, 4, stream, encoder.encode({":path": path} | head)) + _frame(0, 1, stream, bytes(5)))
+
+    writer.write(PREFACE + _frame(4, 0, bytes(4), b"\0\4" + bytes(4)) + _frame(4, 1, bytes(4), b""))
+    try:
+        yield start
+    finally:
+        writer.transport.abort()
+
+
+async def test_an_unread_reply_counts_and_an_unread_stream_loses_its_connection(site, monkeypatch):
+    monkeypatch.setattr(gate, "CALLS_PER_NAME_MAX", 4)
+    monkeypatch.setattr(gate, "REVIEW_S", 0.01)
+    monkeypatch.setattr(gate, "GRACE_S", 0.01)
+    port = set_limits(site, opening_s=600)
+    async with deaf_client(site) as start, bearer(site, token(site)) as call:
+        start(CHECK)
+        start("/grpc.health.v1.Health/Watch")
+        await until(lambda: port.gate._running._used["tokens",] == 2)
+        assert (await call("Health.Check")).reason == "too-many-calls"
+        await site.revoke("team")
+        await until(lambda: len(port._bearers) == 1 and not port.gate._running)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("path", ["/keelfs.admin.v1.Admin/Status", "/no/such"])
+async def test_unread_refusals_cannot_take_the_calls_of_others(site, path):
+    port = set_limits(site)
+    async with deaf_client(site) as start, line(site.admin) as admin:
+        start(path)
+        (client,) = await until(lambda: port._bearers)
+        client.pause_writing()  # as when its socket is full
+        for sent in itertools.takewhile(lambda _: port._bearers, itertools.count(0, 20)):
+            assert sent < admin_port.CALLS_MAX
+            for _ in range(20):
+                start(path)
+            await admin.ok("Health.Check")
+        await until(lambda: not port._unfinished)
 
 
 def headers(block: bytes, flags: int = 4) -> bytes:

@@ -72,6 +72,21 @@ async def test_hops_are_limited_and_only_nodes_count_them(site: Site) -> None:
         assert "do not agree" in (await node("Changelog.Sync", volume=site.volume)).text
 
 
+@pytest.mark.full
+async def test_a_token_stays_confined_over_the_longest_route(site: Site, monkeypatch) -> None:
+    first, second = site.followers
+    for node, target in ((first, second), (second, first)):
+        gate = node.server.ports._gate  # noqa: SLF001
+
+        def detour(method, request, grants, metadata, route=gate._route, address=target.admin):  # noqa: SLF001
+            is_last = len(metadata.get(relay.HOPS_KEY, "")) == relay.HOPS_MAX - 1
+            return route(method, request, grants, metadata) if is_last else relay.Route((address,))
+
+        monkeypatch.setattr(gate, "_route", detour)
+    async with line(first.harness) as admin, at_follower(site, "a") as call:
+        await require_confined(admin, call, site.volume)
+
+
 @pytest.mark.parametrize("end", ["cancelled", "new leader"])
 async def test_a_call_that_hangs_at_the_leader_is_cancelled_there(site: Site, monkeypatch, end: str) -> None:
     events: asyncio.Queue[str] = asyncio.Queue()
