@@ -409,7 +409,7 @@ def _evict(w: Inputs) -> Iterator[None]:
     w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in w.heavy())
     yield
     for budget in (1, 0):
-        w.admin.call("Admin.SetQuota", whose={"volume": VOLUME, "number": w.top}, trash_bytes=budget, trash_inodes=budget)
+        w.admin.call("Admin.SetQuota", account={"volume": VOLUME, "number": w.top}, trash_bytes=budget, trash_inodes=budget)
         w.leader.settle()
 
 
@@ -538,7 +538,8 @@ WORST: Final[dict[str, Row]] = {
     "Admin.RecentTrash": _in_volume("Admin.RecentTrash", search=b"x"),
     "Admin.InodeInfo": _each("Admin.InodeInfo", lambda _, ino: {"volume": VOLUME, "ino": ino}),
     **_rows(
-        "Admin.SetQuota SetQuota", _once("Admin.SetQuota", lambda w: {"whose": {"volume": VOLUME, "number": w.bottom}, **QUOTA})
+        "Admin.SetQuota SetQuota",
+        _once("Admin.SetQuota", lambda w: {"account": {"volume": VOLUME, "number": w.bottom}, **QUOTA}),
     ),
     **_rows("Admin.SetPolicy SetPolicy Expire Admin.PreviewPolicy Admin.RunPolicies Admin.ListPolicies", _policies),
     **_rows("Admin.SetJunction SetJunction Admin.ListJunctions", _junctions),
@@ -574,6 +575,7 @@ WITHOUT_ROW: Final = {
             "Admin.CreateVolume",
             "CreateVolume",
             "Admin.Finalize",
+            "Admin.KeepLeadership",
         ),
         *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
         *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore", "MirrorSource", "Admin.Introduce"),
@@ -590,9 +592,11 @@ WITHOUT_ROW: Final = {
     "it needs a store; one step is the first half of `compact_chunk`, and the rest is paced": ("check_copy",),
     "they carry the requests about snapshots above": ("Admin.ReadSnapshots", "Admin.ChangeSnapshots", "Admin.RestoreSnapshot"),
     "only servers send their keys, in batches of a bounded size": (
-        *("Admin.MoveVolume", "Admin.MoveStep", "LeaveVolume", "ReceiveVolume", "RaiseNumbers"),
+        *("Admin.MoveVolume", "Admin.AbortMove", "Admin.GetMove"),
+        *("Admin.MoveStep", "LeaveVolume", "ReceiveVolume", "RaiseNumbers"),
     ),
     "they need a store with classes; the walk is paced, and a batch has 64 slices": ("Admin.RecallFiles", "ChangeClasses"),
+    "it only waits for the store": ("Admin.FlushBackups",),
     "a receipt has a bounded size, and a step deletes 500 of them": ("settle", "ExpireReceipts"),
     "it applies one of the entries above": ("MirrorRecord",),
 }

@@ -73,10 +73,10 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if isinstance(leader_state, MirrorState):
             reply.trouble = leader_state.follower.source_report.trouble
         if after is not None:
-            reply.hands_over = bool(after.former_store)
+            reply.handing_over = bool(after.former_store)
             reply.replaced_by, reply.replaced_by_cluster = after.source, after.cluster
             # A cluster that took its data back from this one has nothing that this one wrote.
-            took_back = before is not None and before.cluster == after.cluster and not (after.index or reply.hands_over)
+            took_back = before is not None and before.cluster == after.cluster and not (after.index or reply.handing_over)
             reply.replaced_at = before.at if before is not None and took_back else after.index or after.at - 1
         return reply
 
@@ -123,7 +123,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EINVAL, "no-mirror", "this cluster is not a mirror, and accepts writes already")
         owner = await promotion.successor(self._resources)
         if owner is not None:
-            text = f"cluster {owner.cluster} at {owner.source} is running and owns the data; promote its mirror"
+            text = f"cluster {owner.cluster} at {owner.admins} is running and owns the data; promote its mirror"
             raise AdminError(errno.EEXIST, "replaced", text)
         if not force:
             text = f"{succession.text(fence)}. If that cluster was never promoted, or no longer exists, use --force"
@@ -186,7 +186,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         owner = changelog_pb2.StandingReply(
             epoch=succession.epoch(self._txn) + 1,
             cluster=self._resources.cluster_id(),
-            source=self._resources.admins(),
+            admins=self._resources.admins(),
             clients=self._resources.clients(),
         )
         try:
@@ -293,7 +293,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         held = positions.holdings_in(request)
         counts = await leader_state.followed_by.report(
             request.cluster,
-            request.source,
+            request.admins,
             request.index,
             request.now_ns,
             through=request.through,
@@ -305,7 +305,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             await node_grants.add_own(self._resources, leader_state.writes)
         recorded = await local_uses.record(self._txn, leader_state.writes, request)
         return changelog_pb2.ReportReply(
-            lapsed=not counts, used_recorded=recorded, cluster=self._resources.cluster_id(), source=self._resources.admins()
+            lapsed=not counts, used_recorded=recorded, cluster=self._resources.cluster_id(), admins=self._resources.admins()
         )
 
     @answering
@@ -315,7 +315,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             return changelog_pb2.StandingReply()
         reply = promotion.standing(self._resources, turn)
         if at is not None:  # this one follows the cluster that has been promoted
-            reply.cluster, reply.source = at.cluster, at.source
+            reply.cluster, reply.admins = at.cluster, at.source
         return reply
 
     @answering

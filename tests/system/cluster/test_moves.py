@@ -176,7 +176,7 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         cluster.keelfs("backup", "run", cluster.url)
         cluster.keelfs("volume", "dump", cluster.url, home / "dump")
         cluster.keelfs("volume", "load", home / "dump", cluster.url_of("copy"))
-        changes = client.watch(changelog_pb2.WatchRequest(volume=VOLUME, now=True))
+        changes = client.watch(changelog_pb2.WatchRequest(volume=VOLUME, from_now=True))
         next(changes)
         move(cluster, 2)
         with pytest.raises(ClientError, match="has moved to another Raft group"):
@@ -226,7 +226,7 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
         mirror.freeze("n1")  # only the first group
         try:
             client.move_volume(VOLUME, 2)
-            wait_for(lambda: client.move_volume(VOLUME).phase == "arrived", "the arrival")
+            wait_for(lambda: client.move_status(VOLUME).phase == "arrived", "the arrival")
             (mount / "removed").unlink()
             wait_for(lambda: client.volume(VOLUME).slices_pending_deletion, "the delete queue")
             let_pass(6, "nothing may be deleted, though mounts are told of the queue every 2 s")

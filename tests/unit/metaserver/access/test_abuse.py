@@ -69,7 +69,7 @@ async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path
         after = site.server.store.index_applied
         await scene.admin.create(b"evil", scene.own.dir)
         await admin.ok("Admin.RemoveTree", volume="vol", path=b"home/dir")
-        assert b"/home/dir/evil" in [one.path for one in await changes(admin, volume="vol", path=b"home", after=after)]
+        assert "/home/dir/evil" in [one.path for one in await changes(admin, volume="vol", path="home", after=after)]
 
 
 async def test_a_read_only_mirror_takes_neither_a_position_nor_the_limits_of_an_administrator(tmp_path: Path) -> None:
@@ -77,8 +77,8 @@ async def test_a_read_only_mirror_takes_neither_a_position_nor_the_limits_of_an_
         scene = await Scene().build(site)
         await site.grant("good", Role.MIRROR)
         await site.grant("bad", Role.MIRROR, mode=Mode.READ_ONLY)
-        await good.ok("Mirror.Report", cluster="c1", source="127.0.0.1:1", index=1, now_ns=1)
-        await bad("Mirror.Report", cluster="c1", source="127.0.0.1:2", index=1 << 60, now_ns=1 << 62)
+        await good.ok("Mirror.Report", cluster="c1", admins="127.0.0.1:1", index=1, now_ns=1)
+        await bad("Mirror.Report", cluster="c1", admins="127.0.0.1:2", index=1 << 60, now_ns=1 << 62)
         assert [one.node for one in positions.all_positions(site.server.store)] == ["good"]
         admin = pb.OnBehalf(identity="admin", grant_json=scene.admin.attached.grant_json)
         await site.client("bad").peer(relayed=True, on_behalf=admin)
