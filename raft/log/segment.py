@@ -72,7 +72,8 @@ class SegmentHeader:
                 f"{path}: offset 0: the segment's header is damaged; restore the file or the node from a good copy"
             )
         if version != VERSION or flags & ~_FLAG_START:
-            raise LogCorrupt(f"{path}: format version {version}, this program reads version {VERSION}; use a newer one")
+            advice = "dump the volumes with the older release, and load them" if version < VERSION else "use a newer one"
+            raise LogCorrupt(f"{path}: format version {version}, this program reads version {VERSION}; {advice}")
         return cls(owner, sequence, base, term_before, bool(flags & _FLAG_START))
 
 

@@ -170,13 +170,14 @@ def test_a_renamed_segment_is_refused() -> None:
         opened(disk)
 
 
-def test_a_newer_format_is_named_as_such() -> None:
+@pytest.mark.parametrize(("version", "advice"), [(1, "the older release"), (9, "a newer one")])
+def test_another_format_is_named_as_such(version: int, advice: str) -> None:
     header = SegmentHeader(bytes(16), 1, 1, 0, False)
     page = bytearray(header.encode())
     assert SegmentHeader.decode(bytes(page), "x") == header
-    page[8] = 9
+    page[8] = version
     page[-4:] = crc32c(bytes(page[:-4])).to_bytes(4, "little")
-    with pytest.raises(LogCorrupt, match="format version 9"):
+    with pytest.raises(LogCorrupt, match=f"format version {version}.*{advice}"):
         SegmentHeader.decode(bytes(page), "x")
 
 
