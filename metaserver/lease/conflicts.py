@@ -31,9 +31,9 @@ MOVED_ENTRIES_MAX: Final = 2048
 def _is_swapped(request: meta_pb2.Request, named: list[int]) -> bool:
     """Whether a rename would replace the file that it means to move. `named`: the inodes that its names lead to now.
 
-    Otherwise the order of `found` does not count, because the state may still lack the session's own earlier renames."""
-    found = request.expected_inodes[:2]
-    return named != found and named[::-1] == found and not request.rename.flags & RENAME_EXCHANGE
+    Otherwise the order does not count, because the state may still lack the session's own earlier renames."""
+    expected = request.expected_inodes[:2]
+    return named != expected and named[::-1] == expected and not request.rename.flags & RENAME_EXCHANGE
 
 
 def of(txn: ReadTxn, session: int, request: meta_pb2.Request, kind: str) -> str:

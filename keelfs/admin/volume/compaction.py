@@ -331,8 +331,7 @@ async def _files(meta: MetaClient, start: Start, report: CompactionReport) -> As
 async def _first(meta: MetaClient, start: Start) -> Attr:
     if start.ino:
         return Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=start.ino)))).attr)
-    request = pb.ResolvePath(path=start.url.subdir)
-    request.start = meta.root
+    request = pb.ResolvePath(start=meta.root, path=start.url.subdir)
     return Attr((await meta.read(pb.Request(resolve=request))).attr)
 
 
