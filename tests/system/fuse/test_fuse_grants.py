@@ -129,7 +129,7 @@ def test_commands_use_the_credentials_of_the_mount(cluster: Cluster, monkeypatch
     assert "must cover both" in said(12, "file", "clone", top / "old", cluster.mountpoint / "new")
     job = team.mount("2")
     assert "speech/token" in said(0, "token", "show", team.token)
-    assert "Tokens do not work" in said(12, "quota", "unset", job)
+    assert "A token is not enough" in said(12, "quota", "unset", job)
     assert "--sessions" in said(11, "quota", "list", job)  # through the mount, which needs a third session
     assert said(11, "file", "clone", job / "old", job / "more").endswith("--sessions (too-many-sessions).\n")
     with monkeypatch.context() as revoked:
