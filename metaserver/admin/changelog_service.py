@@ -129,7 +129,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if request.once or request.from_now or requested_path(request):
             await self._current()  # this node must have what the reader's Sync has collected
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
-        if wanted.volume and not request.once and (position := mirror.find(self._txn)) is not None:
+        if wanted.volume and (position := mirror.find(self._txn)) is not None:
             why = f"a mirror's changelog does not show the changes of a volume; watch its source at {position.source}"
             raise AdminError(errno.EOPNOTSUPP, "mirror", why)
         await self._require_own_position(request, wanted.volume, log)

@@ -216,7 +216,7 @@ UNCOUNTED = {
     "metaserver/scans/__main__.py": 1,
     "metaserver/serving/listing_pages.py": 1,
     # answers of the leader, or of the cluster that a mirror follows
-    "keelfs/dashboard/snapshots.py": 1,
+    "keelfs/dashboard/snapshots.py": 2,
     "keelfs/protocol/client_stream.py": 1,
     "metaserver/mirror/follower.py": 1,
     "metaserver/mirror/new_source.py": 1,

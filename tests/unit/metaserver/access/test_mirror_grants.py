@@ -74,6 +74,7 @@ async def test_a_token_makes_public_calls_at_a_mirror_until_the_source_revokes_i
             await call.ok("Meta.GetAttr", volume="vol", path="team/new")
             await call.ok("Admin.GetQuota", volume="vol", path=b"team")
             assert (await call("Changelog.Watch", volume="vol", path=b"team", from_now=True)).reason == "mirror"
+            assert (await call("Changelog.Watch", volume="vol", path=b"team", once=True)).reason == "mirror"
             for method in ("Meta.RmDir", "Admin.GetQuota", "Changelog.Watch"):
                 assert is_denied(await call(method, volume="vol", path=b"other"))
             assert "ENOENT" in (await call("Meta.MkDir", volume="vol", inode=outside, path="new")).text
