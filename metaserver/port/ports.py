@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import grpc
+from google.protobuf import descriptor_pool
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
@@ -53,6 +54,21 @@ _GRPC_OPTIONS: Final = (
     ("grpc.max_metadata_size", FIRST_BYTES_MAX),  # by default, gRPC refuses a long token
     decoding.NO_COMPRESSION,
 )
+
+
+class _PoolWithMethods:
+    """The default descriptor pool, except that methods count as symbols, as the reflection protocol requires."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(descriptor_pool.Default(), name)
+
+    def FindFileContainingSymbol(self, symbol: str) -> Any:
+        pool: Any = descriptor_pool.Default()
+        try:
+            return pool.FindFileContainingSymbol(symbol)
+        except KeyError:
+            service, _, method = symbol.rpartition(".")
+            return pool.FindServiceByName(service).methods_by_name[method].containing_service.file
 
 
 class ServedAddresses(NamedTuple):
@@ -113,7 +129,8 @@ class Ports:
         changelog_pb2_grpc.add_MirrorServicer_to_server(self._mirror, server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         ours = (META_SERVICE, ADMIN_SERVICE, ACTIVITY_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE)
-        reflection.enable_server_reflection((*ours, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
+        pool: Any = _PoolWithMethods()
+        reflection.enable_server_reflection((*ours, health.SERVICE_NAME, reflection.SERVICE_NAME), server, pool)
         return server
 
     @property

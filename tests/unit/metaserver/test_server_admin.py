@@ -8,6 +8,7 @@ import json
 
 import grpc
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
@@ -154,6 +155,17 @@ async def test_health_and_reflection_are_on_the_admin_port(tmp_path):
         names = {one.name for reply in [await call.read()] for one in reply.list_services_response.service}
         assert ADMIN_SERVICE in names
         call.cancel()
+
+
+async def test_reflection_describes_a_method_with_files_from_which_go_code_can_be_generated(tmp_path):
+    symbols = (f"{META_SERVICE}.MkDir", f"{ADMIN_SERVICE}.SetQuota", f"{META_SERVICE}.Missing", "missing")
+    requests = (reflection_pb2.ServerReflectionRequest(file_containing_symbol=symbol) for symbol in symbols)
+    async with serving(tmp_path) as harness, grpc.aio.insecure_channel(harness.admin) as channel:
+        replies = [reply async for reply in reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(requests)]
+    assert [reply.HasField("error_response") for reply in replies] == [False, False, True, True]
+    for reply in replies:
+        for file in map(FileDescriptorProto.FromString, reply.file_descriptor_response.file_descriptor_proto):
+            assert file.options.go_package, file.name
 
 
 @pytest.mark.full
