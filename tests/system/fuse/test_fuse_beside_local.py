@@ -202,6 +202,10 @@ def contents(path: bytes, limit: int = 1 << 20) -> object:
         return size, os.pread(file.fileno(), limit, 0), os.pread(file.fileno(), limit, max(0, size - limit))
 
 
+def extended_attributes(path: bytes) -> dict[str, bytes]:
+    return {key: os.getxattr(path, key, follow_symlinks=False) for key in os.listxattr(path, follow_symlinks=False)}
+
+
 def tree(root: bytes) -> list[object]:
     """Everything below: names, attributes, contents, link targets, xattrs."""
     found: list[object] = []
@@ -215,8 +219,7 @@ def tree(root: bytes) -> list[object]:
                 what = contents(path)
             elif stat.S_ISLNK(mode):
                 what = os.readlink(path)
-            xattrs = {key: os.getxattr(path, key, follow_symlinks=False) for key in os.listxattr(path, follow_symlinks=False)}
-            found.append((path[len(root) :], attributes(path), what, sorted(xattrs.items())))
+            found.append((path[len(root) :], attributes(path), what, extended_attributes(path)))
     return found
 
 
@@ -454,7 +457,8 @@ class SideBySide(RuleBasedStateMachine):
 
 
 #: The service refuses "." and long names before it looks at any file, so its errors would come in another order.
-GRPC_PATHS = st.sampled_from(["a", "b", "c", "a/a", "a/b", "a/c", "b/a", "c/a", os.fsdecode(b"a/\xff\xfe")]).map(Path)
+#: The repeated paths usually exist.
+GRPC_PATHS = st.sampled_from([*["a/a", "a/b"] * 3, "a", "b", "c", "a/c", "b/a", os.fsdecode(b"a/\xff\xfe")]).map(Path)
 GRPC_XATTRS = st.sampled_from(["user.a", "user.b", "trusted.t", "security.s"])
 ACL_NAMES = st.sampled_from([acl_text.ACCESS, acl_text.DEFAULT])
 ACLS = st.sampled_from(["u::rwx,g::r,o::", "u::rw,u:1234:rwx,g::r,m::rwx,o::", "u::rwx,g::,g:4321:rwx,m::rx,o::rwx"])
@@ -490,13 +494,35 @@ GRPC_CALLS: dict[str, tuple[Any, ...]] = {
 }
 _GRPC_CALL = st.one_of([st.tuples(st.just(name), st.tuples(*arguments)) for name, (_, *arguments) in GRPC_CALLS.items()])
 GRPC_STEPS = st.lists(st.tuples(st.sampled_from(sorted(USERS)), _GRPC_CALL), min_size=3, max_size=12)
+#: Most random calls fail. These succeed in this order, so that even the shortest run checks the effect of each.
+GRPC_SUCCESSES: dict[str, tuple[object, ...]] = {
+    "link": (Path("a/a"), Path("b")),
+    "mknod": (Path("a/c"), 0o640),
+    "listdir": (Path("a"),),
+    "rename": (Path("a/c"), Path("b"), 0),
+    "unlink": (Path("b"),),
+    "symlink": ("a", Path("b")),
+    "readlink": (Path("b"),),
+    "rmdir": (Path("a/b"),),
+    "setfacl": (Path("a"), acl_text.DEFAULT, "u::rwx,g::,g:4321:rwx,m::rx,o::"),
+    "mkdir": (Path("a/b"), 0o755),
+    "getxattr": (Path("a/b"), acl_text.ACCESS),
+    "chmod": (Path("a/b"), 0o2770),
+    "lchown": (Path("a/a"), 1234, 4321),
+    "utime": (Path("a/a"), 10**9 + 1),
+    "setxattr": (Path("a/a"), "user.b", b"new", 0),
+    "removexattr": (Path("a/a"), "user.a"),
+    "listxattr": (Path("a/a"),),
+    "lstat": (Path("a/a"),),
+}
 
 
 class WithGrpc(SideBySide):
-    """`recalls` counts the leases that were recalled during gRPC calls, in all examples."""
+    """In all examples, `recalls` counts the leases recalled during gRPC calls, and `succeeded` names the calls that worked."""
 
     client: GrpcClient
     admin: AdminClient
+    succeeded: set[str]
     recalls = 0
 
     @initialize(steps=GRPC_STEPS)
@@ -544,6 +570,10 @@ class WithGrpc(SideBySide):
         def call(root: bytes) -> object:
             function = GRPC_CALLS[name][0] if root == bytes(self.local) else remote
             result = function(*[root + b"/" + bytes(word) if isinstance(word, Path) else word for word in arguments])
+            self.succeeded.add(name)
+            if name == "utime":
+                file = os.lstat(root + b"/" + bytes(paths[0]))
+                return file.st_atime_ns, file.st_mtime_ns
             return sorted(result) if isinstance(result, list) else result
 
         def look() -> None:
@@ -551,6 +581,7 @@ class WithGrpc(SideBySide):
             for path in paths:
                 self.stat(bytes(path))
                 self.listdir(bytes(path.parent))
+            self.both(lambda root: extended_attributes(root + b"/" + bytes(paths[0])))
 
         look()
         recalled = self.admin.status().leases_recalled
@@ -608,5 +639,10 @@ def test_grpc_calls_beside_a_mount_with_leases(cluster: Cluster, scratch: Path, 
         contextlib.closing(GrpcClient(cluster.plan.admin_addresses, VOLUME)) as Machine.client,
         cluster.admin() as Machine.admin,
     ):
+        Machine.succeeded = set()
+        machine = Machine()
+        machine.begin([(0, call) for call in GRPC_SUCCESSES.items()])
+        machine.teardown()
+        assert Machine.succeeded == set(GRPC_CALLS)
         budget.run_machine(Machine, steps=30, examples=5)
     assert Machine.recalls > 0
