@@ -4,7 +4,7 @@ isort:skip_file
 The changelog, which records every applied log entry in order, and the mirrors that follow it. Every metadata server offers
 both services on its gRPC port. docs/reference/changelog.md has the guarantees.
 
-Streams have no gaps or duplicates, and can be resumed at an index. Watch, Stat and Sync follow the rules of
+Streams have no gaps, and can be resumed at an index (see Changes.index). Watch, Stat and Sync follow the rules of
 meta_service.proto for authentication and for `raw_` twins.
 
 Errors are as in admin.proto. A request for records that are no longer kept gives OUT_OF_RANGE, with the first available

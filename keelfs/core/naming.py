@@ -45,4 +45,5 @@ def refuse_dots(name: bytes, dots: tuple[int, int]) -> None:
 
 def require_volume_name(name: str) -> None:
     if not _VOLUME_NAME.fullmatch(name):
-        raise FsError(errno.EINVAL, f"volume name {name[:80]!r}: 1 to 63 of a-z, 0-9 and -, not - first")
+        advice = "use 1 to 63 lowercase letters, digits and dashes, without a leading dash"
+        raise FsError(errno.EINVAL, f"the volume name {name[:80]!r} is invalid; {advice}")

@@ -20,7 +20,7 @@ from keelfs.core.entry import ROOT, Cred
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
 from keelfs.core.inode.inode_flags import APPEND, JUNCTION, require_mutable, require_unprotected
-from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
+from keelfs.core.inode.permission import EXEC, READ, WRITE, access_denied, allowed, require
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lock import lock_table
 from keelfs.core.lock.locks import Lock
@@ -303,7 +303,7 @@ def access(txn: ReadTxn, ino: int, mask: int, cred: Cred) -> Inode:
     if mask & ~7:
         raise FsError(errno.EINVAL, f"access mask {mask:#x}")
     if not allowed(txn, inode, mask, cred):
-        raise FsError(errno.EACCES, f"inode {ino}: mode {inode.mode & 0o7777:o} refuses uid {cred.uid} access {mask}")
+        raise access_denied(inode, mask, cred)
     return inode
 
 

@@ -211,10 +211,10 @@ def covering_grant(grants: Sequence[Grant], volume: str, path: bytes) -> Grant |
 def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes) -> Grant:
     """Narrow a grant to a token's limit (invariant A4). Raises Denied."""
     if not limit.covers(volume, path):
-        advice = "mount that directory, or one below it"
+        advice = "use that directory, or a path below it"
         if limit.volume != volume:
             advice += (
-                f", by a URL of volume {limit.volume!r}. To reach further volumes through junctions, use a new token with"
+                f", in volume {limit.volume!r}. To reach further volumes through junctions, use a new token with"
                 " --cross-junctions, or a PersistentVolume with attachedVolumes"
             )
         raise Denied(f"the token is for {_place(limit.volume, limit.path)}; {advice}")

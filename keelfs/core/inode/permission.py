@@ -61,7 +61,14 @@ def allowed(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> bool:
 def require(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> None:
     """Raise EACCES unless mode and ACL grant all of `mask`."""
     if not cred.skip_checks and not allowed(txn, inode, mask, cred):
-        raise FsError(errno.EACCES, f"inode {inode.ino}: mode {inode.mode & 0o7777:o} refuses uid {cred.uid} access {mask}")
+        raise access_denied(inode, mask, cred)
+
+
+def access_denied(inode: Inode, mask: int, cred: Cred) -> FsError:
+    needed = "".join(letter for letter, bit in (("r", READ), ("w", WRITE), ("x", EXEC)) if mask & bit)
+    return FsError(
+        errno.EACCES, f"uid {cred.uid} needs permission {needed!r} on inode {inode.ino} (mode {inode.mode & 0o7777:o})"
+    )
 
 
 def require_as_checked(inode: Inode, checked: OwnerCheck) -> None:

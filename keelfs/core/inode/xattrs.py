@@ -48,7 +48,7 @@ def require_name(name: bytes) -> bytes:
             if len(name) == len(space) or b"\0" in name:
                 raise FsError(errno.EINVAL, "an attribute's name has no NUL and something behind its namespace")
             return space
-    raise FsError(errno.EOPNOTSUPP, "an attribute's namespace is user, trusted or security; of system there are ACLs")
+    raise FsError(errno.EOPNOTSUPP, "an attribute's name must start with 'user.', 'trusted.' or 'security.'")
 
 
 def require_change(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
