@@ -10,6 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from keelfs.client.attr import Attr
 from keelfs.core.inode import acl
 from keelfs.core.inode.permission import EXEC, READ, WRITE
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import meta_service_pb2 as api
 from keelfs.protos import text_names
@@ -39,6 +40,11 @@ _FILE_TYPES: Final = {
 _BLOCK_BYTES: Final = 512  # the unit of st_blocks
 
 
+def is_junction(attr: Attr) -> bool:
+    """Whether mounts show another volume here. In a snapshot, a junction keeps its flag, but is an empty directory."""
+    return bool(attr.inode_flags & JUNCTION) and is_live(attr.ino)
+
+
 def attributes(attr: Attr) -> api.Attributes:
     fields = attr.fields
     return api.Attributes(
@@ -55,7 +61,7 @@ def attributes(attr: Attr) -> api.Attributes:
         change_time=_timestamp(fields.ctime_s, fields.ctime_nsec),
         create_time=_timestamp(*divmod(fields.btime_ns, NS)),
         device=fields.rdev,
-        junction=bool(fields.inode_flags & JUNCTION),
+        junction=is_junction(attr),
     )
 
 

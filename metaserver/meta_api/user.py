@@ -18,9 +18,9 @@ from keelfs.core.inode import acl, junctions, xattrs
 from keelfs.core.inode.permission import EXEC, READ, WRITE, others_may_link
 from keelfs.metaserver.access.guard import apply_grant
 from keelfs.metaserver.meta_api.arguments import Location
+from keelfs.metaserver.meta_api.replies import is_junction
 from keelfs.metaserver.meta_api.sessions import CallSession
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.attr_layout import JUNCTION
 
 #: The errno of a path that leads into another volume. Clients get EXDEV, which has other causes too.
 AT_JUNCTION: Final = errno.EMULTIHOP
@@ -98,7 +98,7 @@ class User:
         """The inode number for a step of `_walk`. Refuses a junction."""
         if attr is None:
             return self._session.root
-        if attr.inode_flags & JUNCTION:
+        if is_junction(attr):
             volume = junctions.decode_target(await self._getxattr(attr.ino, junctions.TARGET))
             raise FsError(AT_JUNCTION, f"the path leads through a junction to volume {volume!r}; name that volume instead")
         return attr.ino

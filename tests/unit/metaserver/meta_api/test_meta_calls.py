@@ -164,6 +164,38 @@ async def test_quotas_junctions_and_snapshots_apply(site: Site, meta: MetaCalls)
     await refused(meta.RmDir("j"), errno.EBUSY)
 
 
+async def test_a_junction_in_a_snapshot_is_an_empty_directory(site: Site, meta: MetaCalls) -> None:
+    root = await meta.inode("/")
+    await site.apply(ops.SetJunction(root, b"j", "other"))
+    await site.apply(ops.CreateSnapshot(root, b"s", ops.ROOT))
+    assert await meta.names(".snapshots/s/j") == []
+    assert not (await meta.Lookup(".snapshots/s/j")).attributes.junction
+    for path in ("/", ".snapshots", ".snapshots/s"):
+        assert not (await meta.ReadDir(path, page_token=str(2**64 - 1))).entries
+
+
+async def test_a_caller_gains_no_privileges(meta: MetaCalls) -> None:
+    await meta.SetAttr("/", mode="3777")
+    assert (await meta.Create("f", mode="2777", caller=ALICE)).attributes.mode == "0777"
+    assert (await meta.SetAttr("f", mode="2777", caller=ALICE)).attributes.mode == "0777"
+    for call in (
+        meta.Unlink("f", caller=BOB),
+        meta.Rename("f", new_path="g", caller=BOB),
+        meta.SetAttr("f", modify_time={}, caller=BOB),
+        meta.SetAttr("f", uid=0, caller=ALICE),
+        meta.SetAttr("f", gid=101, caller=ALICE),
+        meta.SetXattr("f", name="security.capability", caller=ALICE),
+        meta.SetXattr("f", name="trusted.a", caller=ALICE),
+        meta.SetXattr("/", name="user.a", caller=ALICE),
+    ):
+        await refused(call, errno.EPERM)
+    await meta.Unlink("f", caller=ALICE)
+    [hour] = await meta.names(".trash")
+    [name] = await meta.names(trash := f".trash/{hour}/1000")
+    await refused(meta.ReadDir(trash, caller=BOB), errno.EACCES)
+    await refused(meta.Rename(name, inode=await meta.inode(trash), new_path="g", caller=BOB), errno.EACCES)
+
+
 async def test_bad_arguments_cost_one_call(site: Site, meta: MetaCalls) -> None:
     await meta.Create("f")
     [session] = site.server.leader_state.sessions
