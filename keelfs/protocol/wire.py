@@ -502,7 +502,7 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
 
 def encode_result(frame: meta_pb2.ServerFrame, request_id: int, kind: str, result: ops.Result) -> None:
     """Add the answer to a change."""
-    if kind == "settle" and not result.errno:
+    if kind == "settle":
         result = _outcome(result)
     if result.errno:
         frame.responses.add(id=request_id, errno=result.errno, detail=printable(result.detail))
@@ -512,6 +512,8 @@ def encode_result(frame: meta_pb2.ServerFrame, request_id: int, kind: str, resul
 
 def _outcome(settled: ops.Result) -> ops.Result:
     """The success or failure that the result of a Settle reports (core/receipts.py)."""
+    if settled.errno:  # a full log must not pass for the outcome, because an earlier attempt may have succeeded
+        return ops.Result(errno.EAGAIN if settled.errno == errno.ENOSPC else settled.errno, settled.detail)
     if settled.inode is not None:
         return ops.Result(inode=settled.inode)
     # A client that reuses a seq gets the result of another operation, whose count may be anything.

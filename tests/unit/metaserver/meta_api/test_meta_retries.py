@@ -10,7 +10,9 @@ import pytest
 
 from keelfs.core import keys, receipts
 from keelfs.core.cluster import moves
+from keelfs.metaserver.lease import table
 from keelfs.protos import admin_pb2
+from keelfs.raft.errors import Refused
 from tests.kit.servers.granted import Site
 from tests.kit.servers.meta_calls import MetaCalls, meta_calls, refused
 from tests.kit.servers.mirrored import equal, promote, sites
@@ -66,13 +68,13 @@ async def test_a_change_with_an_unknown_outcome_is_retried_at_the_next_leader(tm
     async with cluster(tmp_path) as nodes, meta_calls(nodes["n1"]) as old, meta_calls(nodes["n2"]) as new:
         await old.names()
         nodes.log.quorum = False
-        call = old.MkDir("d", request_id="1")
-        await until(lambda: any(receipts.ticket(b"1", b"")[:16] in payload for _, payload, *_ in nodes.log.pending))
+        call = old.MkDir("unsure", request_id="1")
+        await until(lambda: any(b"unsure" in payload for _, payload, *_ in nodes.log.pending))
         nodes.log.lead("n2", keep=was_logged)
         nodes.log.heal()
         await refused(call, errno.EAGAIN)
-        assert await new.names() == ["d"] * was_logged
-        assert (await new.MkDir("d", request_id="1")).attributes.inode == await new.inode("d")
+        assert await new.names() == ["unsure"] * was_logged
+        assert (await new.MkDir("unsure", request_id="1")).attributes.inode == await new.inode("unsure")
         assert len(nodes.digests) == 1
 
 
@@ -92,6 +94,36 @@ async def test_a_retry_waits_until_no_mount_shows_the_old_state(site: Site, meta
     assert not retry.done()
     slow.thaw()
     assert await retry == await first
+
+
+async def test_a_retry_waits_for_the_mounts_of_the_previous_leader(
+    site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "LEASE_S", 3600)
+    await meta.MkDir("team")
+    await site.grant("team", users=(0,), groups=(0,))
+    absent = await mount(site.admin, leases=False)
+    async with meta_calls(site.client("team")) as team:
+        first = await team.MkDir("team/d", caller={"uid": 0, "gid": 0}, request_id="1")
+        await site.grant("team", users=(1,), groups=(1,))  # so that the retry sends nothing but Settle
+        site.admin.fail_over()
+        leader, waits = site.server.leader_state, []
+        wait = leader.leases.wait
+        monkeypatch.setattr(leader.leases, "wait", lambda *args: waits.append(wait(*args)))
+        retry = team.MkDir("team/d", caller={"uid": 0, "gid": 0}, request_id="1")
+        await until(lambda: waits or retry.done())
+        assert not retry.done()
+        await leader.sessions.close(leader.sessions.get(absent.attached.session), expired=False)
+        assert await retry == first
+
+
+async def test_a_full_log_does_not_turn_a_success_into_a_failure(site: Site, meta: MetaCalls) -> None:
+    first = await meta.MkDir("d", request_id="1")
+    full, soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(site.server._replicator, "submit", lambda _payload, _hint, done: soon(done, full))  # noqa: SLF001
+        assert "no space" in (await refused(meta.MkDir("d", request_id="1"), errno.EAGAIN)).details()
+    assert await meta.MkDir("d", request_id="1") == first
 
 
 async def test_the_leader_deletes_expired_receipts(site: Site, meta: MetaCalls, monkeypatch: pytest.MonkeyPatch) -> None:
