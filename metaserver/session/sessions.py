@@ -11,7 +11,7 @@ Abandoned sessions do not lock new clients out:
  - A client that got no answer asks again with the same secret and gets the same session.
  - When the table is full, the session that has been silent longest is closed, unless its client would lose something.
  - At the limit of a grant or name, its own abandoned session is closed even then, because a new mount usually replaces it.
- - Before that, it closes one of its stateless sessions that has no request under way, because that loses nothing.
+ - At either limit, a stateless session that has no request under way is closed first, because that loses nothing.
 """
 
 from __future__ import annotations
@@ -516,6 +516,11 @@ class Sessions:
             self._awaited -= 1
 
 
+def _oldest_spare(sessions: Iterable[LiveSession]) -> LiveSession | None:
+    spare = [session for session in sessions if session.is_spare and not session.closing]
+    return min(spare, key=lambda session: session.last_contact_s, default=None)
+
+
 class _Places:
     """Keeps the sessions within their limits, and closes abandoned ones to make room. Its tables are by secret."""
 
@@ -565,8 +570,8 @@ class _Places:
     def _replaceable(self, own: list[LiveSession | None], why: str, replaces: bool) -> LiveSession:
         """A spare or abandoned one of these sessions; None stands for one that is being opened. Raises AttachRefused."""
         opened = [one for one in own if one is not None]
-        if spare := [session for session in opened if session.is_spare]:
-            return min(spare, key=lambda session: session.last_contact_s)
+        if spare := _oldest_spare(opened):
+            return spare
         abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
         if replaces and abandoned:
             return min(abandoned, key=lambda one: (self._owner.is_needed(one), one.last_contact_s))
@@ -579,7 +584,7 @@ class _Places:
     async def _make_room(self, replaces: bool) -> None:
         """Close abandoned sessions while there are too many. Raises AttachRefused when none can be closed."""
         while len(self._sessions) + len(self.opening) > self._sessions.sessions_max:
-            gone = self._dispensable() if replaces else None
+            gone = _oldest_spare(self._sessions) or (self._dispensable() if replaces else None)
             if gone is None:
                 detail = f"{self._sessions.sessions_max} sessions are open, which is the limit"
                 raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))

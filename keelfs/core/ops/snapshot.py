@@ -137,13 +137,14 @@ def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tupl
 
 
 def mounted_by(txn: ReadTxn, one: Snapshot) -> int:
-    """An open session with its root in the snapshot, or 0. That of a crashed mount stops counting when it expires."""
+    """An open session with its root in the snapshot, or 0. That of a crashed mount stops counting when it expires. A
+    stateless one never counts, because it holds nothing."""
     if not one.was_mounted:
         return 0
     roots = range(namespace.number_in(one.slot, 0), namespace.number_in(one.slot + 1, 0))
     for key, value in txn.scan(keys.SESSION):
         volume, root = codec.root_of_session(value)
-        if root in roots and volume == one.volume:
+        if root in roots and volume == one.volume and not codec.decode_session(keys.number_at(key), value, 0).stateless:
             acked = txn.get(keys.session_acked(keys.number_at(key)))
             if acked is not None and not codec.decode_acked(acked).dormant:
                 return keys.number_at(key)
