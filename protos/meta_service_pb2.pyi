@@ -13,7 +13,7 @@ are not part of this API. Quotas (admin.proto) and the changelog (changelog.prot
 Authentication
   Present a client certificate of the cluster's CA, or send the metadata "authorization: Bearer TOKEN" with a token from
   `keelfs token create`. With both, only the token counts. A client can reach what it could mount. A server without TLS treats
-  every client as an administrator, and refuses tokens.
+  every client as an administrator, and refuses tokens. If several grants cover a file, the one with the longest path applies.
 
 The caller
   Each call acts as a POSIX user, whose permissions are always checked. By default that is the first user of the client's
@@ -46,8 +46,7 @@ Retries and request IDs
   the path has since been renamed or removed. So use a new ID after you have fixed the cause of a failure.
 
   An ID is private to a volume and a client: a certificate's name, or a token's name, label and directory. It survives the
-  renewal of either, but not the replacement of that directory by another one. A token that spans the separate directories of
-  several grants can use IDs only with paths, not with inodes.
+  renewal of either, and changes of grants.
 
   An ID is remembered for at least 10 minutes after its outcome; later it may count as new. Reusing it for another method or
   other arguments changes nothing, and gives INVALID_ARGUMENT with the reason "request-id-reused". In those 10 minutes, a
@@ -74,10 +73,10 @@ Errors
 
 Consistency
   Operations are linearizable, among themselves and with those of mounts. When a change returns, it is durable on a majority of
-  the nodes, and no mount of this cluster shows the old state. As in a system call, the path is first resolved name by name; the
+  the nodes, and no mount shows the old state. As in a system call, the path is first resolved name by name; the
   operation then applies atomically to what was found, even if that has been renamed meanwhile. A call may wait for a mount to
   return a lease, so set a deadline. A mirror passes changes on to its source. Its reads include the changes that were made
-  through it, but may lag behind others.
+  through it, but may lag behind others; so may the paths that it resolves for a change. No change waits for a mirror's mounts.
 """
 
 from collections import abc as _abc

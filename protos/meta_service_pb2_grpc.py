@@ -146,7 +146,8 @@ class MetaServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SetAttr(self, request, context):
-        """SetAttr changes a file's mode, owner, group or times in one step. Fields that are not set stay as they are.
+        """SetAttr changes a file's mode, owner, group or times in one step. Fields that are not set stay as they are. As in
+        chown(2), `uid` or `gid` clears the set-ID bits of anything but a directory, even those in `mode`; set them in a second call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

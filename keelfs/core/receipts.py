@@ -7,7 +7,8 @@ Rules
    the first result, because their paths may have led to other inodes, and observers would pair these with that result.
  - After any failure, the client sends Settle. That returns the outcome in the receipt, and first makes this failure the outcome
    if there is none. So a failure is final too: a delayed attempt meets its receipt.
- - A receipt belongs to its session's identity. Tokens may share an identity, so theirs also belong to the session's root.
+ - A receipt belongs to its session's identity. Tokens may share an identity, so the service hashes a token's directory with
+   its request IDs. Clients cannot forge tickets, because only the service can open a stateless session.
  - A volume's receipts are kept in generations, of which the last two count. Each lasts for at least GENERATION_NS.
 """
 
@@ -97,12 +98,11 @@ class _Slot:
         if value is None or not (session := codec.decode_session(ctx.session, value, 0)).stateless:
             raise FsError(errno.EINVAL, "only a stateless session may use request IDs")
         name, is_token, _ = session.identity.partition("/")
-        owner = (session.root if is_token else 0).to_bytes(8) + session.identity.encode()
         self.fingerprint: Final = ticket[HASH_BYTES:]
         self._txn = txn
         self._volume = ctx.volume
         self._generation = _current(txn, ctx.volume, ctx.entry_ns)
-        self._suffix = _RECEIPT + _hash(ticket[:HASH_BYTES] + owner)
+        self._suffix = _RECEIPT + _hash(ticket[:HASH_BYTES] + session.identity.encode())
         self._limits = {name: PER_NAME_MAX, session.identity: PER_TOKEN_MAX} if is_token else {name: PER_NAME_MAX}
 
     def find(self) -> Receipt | None:

@@ -20,6 +20,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import acl
 from keelfs.core.model import SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
 from keelfs.core.naming import require_name
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.meta_api.replies import ACL_TAGS, NS, PERMISSION_BITS, TIMESTAMP_SECONDS
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
@@ -76,11 +77,13 @@ def cred(request: Any) -> pb.Cred | None:
     return pb.Cred(uid=_owner(caller.uid), gid=_owner(caller.gid), groups=caller.groups)
 
 
-def ticket(request: Any) -> bytes:
+def ticket(request: Any, client: RemoteCaller) -> bytes:
     """What identifies all attempts of a change (core/receipts.py). It is empty without a request ID."""
     if not request.request_id:
         return b""
     request_id = _bounded("request_id", request.request_id.encode(), REQUEST_ID_BYTES_MAX, errno.EINVAL)
+    if client.limit is not None:  # tokens for different directories may have the same identity
+        request_id = len(client.limit.path).to_bytes(4) + client.limit.path + request_id
     request.DiscardUnknownFields()
     return receipts.ticket(request_id, request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True))
 

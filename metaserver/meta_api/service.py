@@ -15,7 +15,6 @@ from keelfs.base.paced import paced
 from keelfs.client.attr import Attr
 from keelfs.core import reads, receipts
 from keelfs.core.access.grant import Mode, components
-from keelfs.core.context import gone
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, XATTR_CREATE, XATTR_REPLACE
 from keelfs.core.errors import FsError
 from keelfs.core.naming import require_volume_name
@@ -54,12 +53,14 @@ def _public(handler: _Handler) -> _Handler:
     return answering(answer)
 
 
-def _require_only_session(call: Call, volume: str, session: CallSession) -> None:
-    """Refuse a token that has sessions at several directories. Each has its own receipts, so a retry would miss its receipt
-    if the inode had moved from one to another."""
-    if not all(session.grant.covers(volume, grant.path) for grant in call.grants):
-        why = "this token spans several grants, so it cannot combine request_id with an inode"
-        raise FsError(errno.EINVAL, f"{why}; use paths, or a token for one grant's directory")
+def _any_directory(call: Call, volume: str) -> bytes:
+    """A directory for a call whose inodes are outside all grants. Any session will refuse these, but a retry needs a writable
+    one, to learn the outcome of an earlier attempt."""
+    if call.tenant is None:
+        return b""
+    if grants := [scope.grant for scope in call.tenant.scopes(volume)]:
+        return min(grants, key=lambda grant: grant.mode is Mode.READ_ONLY).path
+    raise FsError(errno.ENOENT, "the grant's directory does not exist")
 
 
 async def _settle(session: CallSession, ticket: bytes, failure: FsError) -> Attr:
@@ -201,10 +202,8 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
 
     async def _change(self, request: Any, call: Call, change: pb.Request, **locations: Location) -> api.Attributes:
         """Make a change, whose inodes are at `locations`. Returns the attributes of its file."""
-        cred, change.ticket = arguments.cred(request), arguments.ticket(request)
+        cred, change.ticket = arguments.cred(request), arguments.ticket(request, call.caller)
         session = await self._session(call, request.volume, locations.values())
-        if change.ticket and call.caller.limit is not None and any(location.inode for location in locations.values()):
-            _require_only_session(call, request.volume, session)
         try:
             attr = await User(session, cred).change(change, locations)
         except FsError as failure:
@@ -216,27 +215,20 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
     async def _session(self, call: Call, volume: str, locations: Iterable[Location]) -> CallSession:
         """The session of the grant that covers all locations. This only chooses one: its guard confines the call."""
         require_volume_name(volume)
-        paths = [components(await self._place(call, volume, inode)) if inode else list(names) for inode, names in locations]
+        places = [await self._place(call, volume, inode) if inode else b"/".join(names) for inode, names in locations]
+        paths = [components(place) for place in places if place is not None] or [components(_any_directory(call, volume))]
         shared = b"/".join(os.path.commonprefix(paths))  # noqa: RUF071  # these are lists, so it compares whole names
         grant = self._resources.policy.mount_grant(call.caller, volume, shared)
-        if call.caller.limit is not None:  # a token's calls run at the highest directory that it could mount, for their IDs
-            covering = [other for other in call.grants if other.covers(volume, shared)]
-            grant = min(covering, key=lambda other: len(other.path), default=grant)
         return await self._sessions.get(call.caller, volume, grant.path)
 
-    async def _place(self, call: Call, volume: str, ino: int) -> bytes:
-        """The directory of the grant under which a call uses an inode."""
+    async def _place(self, call: Call, volume: str, ino: int) -> bytes | None:
+        """The directory of the grant under which a call uses an inode; None if no grant contains it."""
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
         await self._reported(volume, call)  # a leaseholder may have created the inode, and not sent it yet
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
-        # Any session will refuse the inode. But a retry needs a writable one, to learn the outcome of an earlier attempt.
-        if call.tenant is None:
-            return b""
-        if grants := [scope.grant for scope in call.tenant.scopes(volume)]:
-            return min(grants, key=lambda grant: grant.mode is Mode.READ_ONLY).path
-        raise gone(ino)
+        return None
 
     def _granted_directory(self, call: Call, volume: str, ino: int) -> bytes:
         """The innermost directory of the caller's grants that contains an inode. Raises FsError if there is none."""

@@ -162,7 +162,7 @@ class CallSessions:
         try:
             if isinstance(streams := self._leadership.current(), Ending):
                 return streams
-            begun = await streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), key.caller)
+            begun = await streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), key.caller, is_internal=True)
         finally:
             del self._opening[key]
         if isinstance(begun, Ending):

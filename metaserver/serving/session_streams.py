@@ -82,15 +82,18 @@ class SessionStreams:
         tables.acknowledgements.is_overloaded = self._is_overloaded
 
     async def begin(
-        self, raw: bytes, caller: RemoteCaller, watcher_of: Callable[[int], Stream] | None = None
+        self, raw: bytes, caller: RemoteCaller, watcher_of: Callable[[int], Stream] | None = None, *, is_internal: bool = False
     ) -> tuple[LiveSession, Stream] | Ending:
         """Attach a client with its first frame. Returns the session and its new stream, in which `attached` is already queued,
-        or the reason for a refusal. `watcher_of`: for a client of a proxy, the proxy's watcher in a volume."""
+        or the reason for a refusal. `watcher_of`: for a client of a proxy, the proxy's watcher in a volume.
+        `is_internal`: this server has made the frame (meta_api/)."""
         freezes = self._streams.freezes
         try:
             if (refusal := self._streams.closed) is not None:
                 return refusal
             frame = wire.decode_frame(raw)
+            if frame.attach.stateless and not (is_internal or frame.attach.relayed):  # only a mirror may relay
+                raise wire.FrameError("a stateless session is only for a server's own use")
             accepted = await self._attachments.attach(len(raw), frame, caller)
             if (refusal := self._streams.closed) is not None:
                 return refusal

@@ -65,12 +65,12 @@ def test_a_settled_failure_stops_a_delayed_attempt() -> None:
     assert client.settle(b"1") == e.Result(count=errno.EDQUOT, detail="why", again=True)
 
 
-def test_receipts_are_private_to_an_identity_and_a_tokens_directory() -> None:
+def test_receipts_are_private_to_an_identity() -> None:
     world = World()
     below = Client(world).mkdir(b"1").inode.ino
     assert Client(world, root=below).mkdir(b"1").errno == errno.EALREADY
-    for identity, root in (("other", 0), ("portal/a", 0), ("portal/b", 0), ("portal/a", below)):
-        assert not Client(world, identity, root).mkdir(b"1").errno
+    for identity in ("other", "portal/a", "portal/b"):
+        assert not Client(world, identity).mkdir(b"1").errno
     mount = Client(world, stateless=False)
     assert mount.mkdir(b"2").errno == mount.settle(b"1").errno == errno.EINVAL
 

@@ -60,15 +60,62 @@ async def test_a_renewed_token_keeps_its_request_ids(site: Site) -> None:
         await sibling.MkDir("teammate/d", request_id="1")
 
 
-async def test_a_token_that_spans_two_grants_cannot_combine_request_ids_with_inodes(site: Site) -> None:
+@pytest.mark.parametrize("event", ["wider grant", "moved to another grant", "replaced directory"])
+async def test_a_tokens_request_id_outlasts_its_grants_directory(site: Site, meta: MetaCalls, event: str) -> None:
     await site.grant("team", path=b"team")
-    await site.grant("team", volume="other")
     async with meta_calls(site.client("team"), signed(site.certs, limit=LIMIT | {"path": ""})) as token:
         inode = await token.inode("team/f")
-        await token.SetAttr(inode=inode, request_id="1")
-        await site.grant("team", path=b"teammate")
-        await refused(token.SetAttr(inode=inode, request_id="2"), errno.EINVAL)
-        await token.SetAttr("team/f", request_id="2")
+        first = await token.SetAttr(inode=inode, mode="777", request_id="1")
+        await meta.SetAttr(inode=inode, mode="600")
+        if event == "wider grant":
+            await site.grant("team")
+        elif event == "moved to another grant":
+            await site.grant("team", path=b"teammate")
+            await meta.Rename("team/f", new_path="teammate/g")
+        else:
+            await meta.Rename("team", new_path="teammate", exchange=True)
+        assert await token.SetAttr(inode=inode, mode="777", request_id="1") == first
+        assert (await meta.GetAttr(inode=inode)).attributes.mode == "0600"
+
+
+async def test_a_token_can_use_a_writable_grant_inside_a_read_only_one(site: Site) -> None:
+    await site.grant("team", mode=Mode.READ_ONLY)
+    await site.grant("team", path=b"team")
+    async with meta_calls(site.client("team"), signed(site.certs, limit=LIMIT | {"path": ""})) as token:
+        await token.Create("team/g")
+        await refused(token.Create("teammate/g"), errno.EROFS)
+
+
+async def test_a_retry_with_a_removed_inode_runs_under_the_grant_of_its_other_path(site: Site) -> None:
+    await site.grant("team", path=b"team")
+    await site.grant("team", path=b"teammate")
+    async with meta_calls(site.client("team")) as team:
+        for top in ("team", "teammate"):
+            inode = (await team.MkDir(f"{top}/d")).attributes.inode
+            await team.Create("g", inode=inode)
+            first = await team.Rename("g", inode=inode, new_path=f"{top}/g", request_id=top)
+            await team.RmDir(f"{top}/d")
+            assert await team.Rename("g", inode=inode, new_path=f"{top}/g", request_id=top) == first
+
+
+async def test_calls_do_not_keep_a_snapshot_from_being_deleted(site: Site, meta: MetaCalls) -> None:
+    snapshot = await site.server.leader_state.writes.call(ops.CreateSnapshot(await meta.inode("team"), b"s", ops.ROOT))
+    await site.grant("team", path=b"team/.snapshots/s")
+    async with meta_calls(site.client("team")) as team:
+        assert await team.names("team/.snapshots/s") == ["f"]
+        await site.apply(ops.DeleteSnapshot(volume=1, number=snapshot.first, cred=ops.ROOT))
+        assert not invariants.check(site.server.store)
+        await refused(team.names("team/.snapshots/s"), errno.ENOENT)
+
+
+async def test_an_append_only_grant_only_adds(site: Site) -> None:
+    await site.grant("team", path=b"team", mode=Mode.APPEND_ONLY)
+    async with meta_calls(site.client("team")) as team:
+        assert await team.Create("team/g", request_id="1") == await team.Create("team/g", request_id="1")
+        await refused(team.Unlink("team/f", request_id="2"), errno.EPERM)
+        await refused(team.Rename("team/g", new_path="team/f"), errno.EPERM)
+        await refused(team.SetAttr("team/f", mode="0"), errno.EPERM)
+        await refused(team.SetAcl("team/f"), errno.EPERM)
 
 
 async def test_reads_and_changes_act_as_the_grants_users(site: Site, meta: MetaCalls) -> None:

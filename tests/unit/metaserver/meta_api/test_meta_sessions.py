@@ -60,8 +60,23 @@ async def test_a_new_leader_awaits_no_stateless_session(site: Site, meta: MetaCa
 
 async def test_a_stateless_session_may_not_cache(site: Site) -> None:
     for field in ({"acknowledges": True}, {"leases": True}, {"delegation": {}}):
-        with pytest.raises(Disconnected, match="stateless"):
-            await site.admin.peer(stateless=True, **field)
+        with pytest.raises(Disconnected, match="no caches"):
+            await site.admin.peer(stateless=True, relayed=True, **field)
+
+
+async def test_a_client_cannot_open_a_stateless_session_to_forge_tickets(site: Site) -> None:
+    await site.grant("team")
+    for relayed, why in ((False, "stateless"), (True, "role mirror")):
+        with pytest.raises(Disconnected, match=why):
+            await site.client("team").peer(stateless=True, relayed=relayed)
+
+
+async def test_an_idle_session_gives_way_at_the_servers_limit(tmp_path: Path) -> None:
+    async with serving(tmp_path, sessions_max=1) as server, meta_calls(server) as meta:
+        await server.make_volume("other")
+        await meta.GetAttr("/")
+        await meta.GetAttr("/", volume="other")
+        await server.peer()
 
 
 async def test_calls_keep_neither_a_mount_out_nor_a_volume_in_use(site: Site) -> None:
