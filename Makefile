@@ -197,7 +197,7 @@ formats: setup-dev ## write the stored examples in tests/formats, for this versi
 	$(BIN)/python -m tests.formats $(or $(RELEASE),$(VERSION))
 
 lock: setup-dev  ## pin the dependencies anew
-	$(COMPILE) --group build --extra dashboard --extra gateway -o requirements.lock
+	$(COMPILE) --group build --group caps --extra dashboard --extra gateway -o requirements.lock
 	$(COMPILE) --group build --extra dev -c requirements.lock -o requirements-dev.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements-dev.lock -o requirements-image.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements-dev.lock -o requirements-deb.lock
