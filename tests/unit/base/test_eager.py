@@ -111,7 +111,9 @@ def test_a_use_of_the_task_is_found_under_any_name(tmp_path: Path) -> None:
 
 async def test_a_direct_append_may_wait_for_notifications_before_it_has_a_task() -> None:
     written = threading.Event()
-    with contextlib.closing(KernelNotifier(Mock(send=lambda message: written.wait()), NodeTable(1), None)) as kernel:
+    # The event loop itself writes only notifications that never block.
+    channel = Mock(send=lambda message: threading.current_thread() is threading.main_thread() or written.wait())
+    with contextlib.closing(KernelNotifier(channel, NodeTable(1), None)) as kernel:
         kernel.start(expires_names=True)
         kernel.invalidate_entry(1, b"name")
         started: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
