@@ -416,7 +416,7 @@ _ALL: Final = (
     Defect("numbers-again", SERVER, "numbers", "none", numbers_again),
     Defect("drops-writes", SERVER, "register", "none", drops_writes),
     Defect("skips-changes", SERVER, "changes", "none", skips_changes),
-    Defect("answers-behind", SERVER, "mirrors", "none", answers_behind),
+    Defect("answers-behind", SERVER, "mirrors", "mirror", answers_behind),
     Defect("answers-from-old-state", SERVER, "coherence", "none", answers_from_old_state, mounts_at="all"),
     Defect("reads-without-lease", SERVER, "coherence", "none", reads_without_lease, mounts_at="all"),
     Defect("saves-no-data", SERVER, "snapshots", "none", saves_no_data),
