@@ -4,6 +4,8 @@ errno, contents and attributes.
 Hypothesis chooses the calls. What may differ is not compared: inode numbers, sizes of directories, and times that no call has
 set. Most calls run as ordinary users, so permissions are compared too. Opens do not block, since a name may be a FIFO;
 devices are left out, since the mount is nodev. A call of Linux alone that needs no more than a path is a row of LINUX_CALLS.
+
+WithGrpc has one mount, and makes some of the calls through the Meta service instead.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import shutil
 import stat
 import struct
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +29,14 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
+from jepsen.grpc_client import GrpcClient
+from keelfs.admin_client import AdminClient
 from keelfs.core.inode.permission import without_suid
+from keelfs.protos.meta_service_pb2 import Caller
+from tests.kit import acl_text
 from tests.kit.budget import Budget
-from tests.kit.real.cluster import Cluster
+from tests.kit.real.cluster import VOLUME, Cluster
+from tests.kit.real.grpc_os import GrpcOs
 from tests.kit.waiting import wait_for
 
 USER = 65534
@@ -180,9 +188,9 @@ class Sides:
             os.setgroups(groups)
 
 
-def attributes(path: bytes) -> tuple[object, ...]:
+def attributes(path: bytes, system: Any = os) -> tuple[object, ...]:
     """What stat(2) says and both sides must agree on."""
-    found = os.lstat(path)
+    found = system.lstat(path)
     size = None if stat.S_ISDIR(found.st_mode) else found.st_size
     return (stat.filemode(found.st_mode), found.st_nlink, found.st_uid, found.st_gid, size, found.st_rdev)
 
@@ -192,6 +200,10 @@ def contents(path: bytes, limit: int = 1 << 20) -> object:
     with open(path, "rb", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size
         return size, os.pread(file.fileno(), limit, 0), os.pread(file.fileno(), limit, max(0, size - limit))
+
+
+def extended_attributes(path: bytes) -> dict[str, bytes]:
+    return {key: os.getxattr(path, key, follow_symlinks=False) for key in os.listxattr(path, follow_symlinks=False)}
 
 
 def tree(root: bytes) -> list[object]:
@@ -207,8 +219,7 @@ def tree(root: bytes) -> list[object]:
                 what = contents(path)
             elif stat.S_ISLNK(mode):
                 what = os.readlink(path)
-            xattrs = {key: os.getxattr(path, key, follow_symlinks=False) for key in os.listxattr(path, follow_symlinks=False)}
-            found.append((path[len(root) :], attributes(path), what, sorted(xattrs.items())))
+            found.append((path[len(root) :], attributes(path), what, extended_attributes(path)))
     return found
 
 
@@ -445,6 +456,141 @@ class SideBySide(RuleBasedStateMachine):
         self.both(tree)
 
 
+#: The service refuses "." and long names before it looks at any file, so its errors would come in another order.
+#: The repeated paths usually exist.
+GRPC_PATHS = st.sampled_from([*["a/a", "a/b"] * 3, "a", "b", "c", "a/c", "b/a", os.fsdecode(b"a/\xff\xfe")]).map(Path)
+GRPC_XATTRS = st.sampled_from(["user.a", "user.b", "trusted.t", "security.s"])
+ACL_NAMES = st.sampled_from([acl_text.ACCESS, acl_text.DEFAULT])
+ACLS = st.sampled_from(["u::rwx,g::r,o::", "u::rw,u:1234:rwx,g::r,m::rwx,o::", "u::rwx,g::,g:4321:rwx,m::rx,o::rwx"])
+#: For each method of GrpcOs, the same call on a local directory, and the strategies of its arguments.
+GRPC_CALLS: dict[str, tuple[Any, ...]] = {
+    "lstat": (attributes, GRPC_PATHS),
+    "listdir": (os.listdir, GRPC_PATHS),
+    "readlink": (os.readlink, GRPC_PATHS),
+    "mknod": (os.mknod, GRPC_PATHS, MODES),
+    "mkdir": (os.mkdir, GRPC_PATHS, MODES),
+    "symlink": (os.symlink, st.sampled_from(["a", "t" * 1000]), GRPC_PATHS),
+    "link": (partial(os.link, follow_symlinks=False), GRPC_PATHS, GRPC_PATHS),
+    "rename": (rename_with_flags, GRPC_PATHS, GRPC_PATHS, st.sampled_from([0, RENAME_NOREPLACE, RENAME_EXCHANGE])),
+    "unlink": (os.unlink, GRPC_PATHS),
+    "rmdir": (os.rmdir, GRPC_PATHS),
+    "chmod": (os.chmod, GRPC_PATHS, MODES),
+    "lchown": (os.lchown, GRPC_PATHS, st.sampled_from([-1, *USERS]), st.sampled_from([0, USER, 4321])),
+    "utime": (lambda path, ns: os.utime(path, ns=(ns, ns), follow_symlinks=False), GRPC_PATHS, TIMES),
+    "listxattr": (partial(os.listxattr, follow_symlinks=False), GRPC_PATHS),
+    "getxattr": (partial(os.getxattr, follow_symlinks=False), GRPC_PATHS, GRPC_XATTRS | ACL_NAMES),
+    "setxattr": (
+        partial(os.setxattr, follow_symlinks=False),
+        GRPC_PATHS,
+        GRPC_XATTRS,
+        st.binary(max_size=40),
+        st.integers(0, 2),
+    ),
+    "removexattr": (partial(os.removexattr, follow_symlinks=False), GRPC_PATHS, GRPC_XATTRS | st.just(acl_text.ACCESS)),
+    "setfacl": (
+        lambda path, name, text: os.setxattr(path, name, acl_text.to_bytes(text), follow_symlinks=False),
+        *(GRPC_PATHS, ACL_NAMES, ACLS),
+    ),
+}
+_GRPC_CALL = st.one_of([st.tuples(st.just(name), st.tuples(*arguments)) for name, (_, *arguments) in GRPC_CALLS.items()])
+GRPC_STEPS = st.lists(st.tuples(st.sampled_from(sorted(USERS)), _GRPC_CALL), min_size=3, max_size=12)
+#: Most random calls fail. These succeed in this order, so that even the shortest run checks the effect of each.
+GRPC_SUCCESSES: dict[str, tuple[object, ...]] = {
+    "link": (Path("a/a"), Path("b")),
+    "mknod": (Path("a/c"), 0o640),
+    "listdir": (Path("a"),),
+    "rename": (Path("a/c"), Path("b"), 0),
+    "unlink": (Path("b"),),
+    "symlink": ("a", Path("b")),
+    "readlink": (Path("b"),),
+    "rmdir": (Path("a/b"),),
+    "setfacl": (Path("a"), acl_text.DEFAULT, "u::rwx,g::,g:4321:rwx,m::rx,o::"),
+    "mkdir": (Path("a/b"), 0o755),
+    "getxattr": (Path("a/b"), acl_text.ACCESS),
+    "chmod": (Path("a/b"), 0o2770),
+    "lchown": (Path("a/a"), 1234, 4321),
+    "utime": (Path("a/a"), 10**9 + 1),
+    "setxattr": (Path("a/a"), "user.b", b"new", 0),
+    "removexattr": (Path("a/a"), "user.a"),
+    "listxattr": (Path("a/a"),),
+    "lstat": (Path("a/a"),),
+}
+
+
+class WithGrpc(SideBySide):
+    """In all examples, `recalls` counts the leases recalled during gRPC calls, and `succeeded` names the calls that worked."""
+
+    client: GrpcClient
+    admin: AdminClient
+    succeeded: set[str]
+    recalls = 0
+
+    @initialize(steps=GRPC_STEPS)
+    def begin(self, steps: list[Any]) -> None:
+        super().begin()
+        self.replaced = 0
+        self.grpc_calls_in_a_leased_directory(USER, steps)
+
+    @rule(owner=st.sampled_from(sorted(USERS)), steps=GRPC_STEPS)
+    def grpc_calls_in_a_leased_directory(self, owner: int, steps: list[Any]) -> None:
+        """A new directory comes with a lease, so the first call may find files that only the mount knows."""
+        for root in (self.local, self.sides.ours):
+            with contextlib.suppress(FileNotFoundError):
+                (root / "a").rename(root / f"old{self.replaced}")
+            (root / "a").mkdir()
+            (root / "a/b").mkdir()
+            (root / "a/a").write_bytes(b"under a lease")
+            os.setxattr(root / "a/a", "user.a", b"too")
+            for name in ("a", "a/a"):
+                os.chown(root / name, owner, owner)
+        self.replaced += 1
+        self.grpc_calls(steps, by_inode=False)
+
+    @rule(steps=GRPC_STEPS, by_inode=st.booleans())
+    def grpc_calls(self, steps: list[Any], by_inode: bool) -> None:
+        for fd, _ in self.open:
+            os.close(os.dup(fd))  # others see a write after a close
+        ours = self.sides.ours
+        top, inode = (ours, ours.stat().st_ino) if by_inode else (ours.parent, 0)
+        uid_before, umask = self.sides.uid, os.umask(0)
+        for uid, (name, arguments) in steps:
+            self._compare(GrpcOs(self.client, top, Caller(uid=uid, gid=uid, groups=USERS[uid]), inode), uid, name, arguments)
+        self.become(uid_before, umask)
+
+    def _compare(self, system: GrpcOs, uid: int, name: str, arguments: tuple[object, ...]) -> None:
+        """Make a call through gRPC and locally. The mount caches its files before, and must show the change right after."""
+        paths = [argument for argument in arguments if isinstance(argument, Path)]
+        followed = [path.parent for path in paths] + (paths if name in ("listdir", "chmod", "getxattr") else [])
+        if any(os.path.islink(self.local / path) for path in followed):
+            return  # Linux would follow the link, or refuse to read its ACL
+        if name == "rename" and paths[0].parent.name and not (self.local / paths[1].parent).exists():
+            return  # both paths may be wrong, and POSIX allows either error
+        remote = partial(attributes, system=system) if name == "lstat" else getattr(system, name)
+
+        def call(root: bytes) -> object:
+            function = GRPC_CALLS[name][0] if root == bytes(self.local) else remote
+            result = function(*[root + b"/" + bytes(word) if isinstance(word, Path) else word for word in arguments])
+            self.succeeded.add(name)
+            if name == "utime":
+                file = os.lstat(root + b"/" + bytes(paths[0]))
+                return file.st_atime_ns, file.st_mtime_ns
+            return sorted(result) if isinstance(result, list) else result
+
+        def look() -> None:
+            self.sides.uid = 0
+            for path in paths:
+                self.stat(bytes(path))
+                self.listdir(bytes(path.parent))
+            self.both(lambda root: extended_attributes(root + b"/" + bytes(paths[0])))
+
+        look()
+        recalled = self.admin.status().leases_recalled
+        self.sides.uid = uid
+        self.both(call)
+        type(self).recalls += self.admin.status().leases_recalled - recalled
+        look()
+
+
 def drive(cluster: Cluster, scratch: Path, budget: Budget) -> None:
     class Machine(SideBySide):
         mounts = (cluster.mountpoint / "side", cluster.home / "second" / "side")
@@ -480,3 +626,23 @@ def test_random_calls_beside_a_local_directory(cluster: Cluster, scratch: Path, 
 @pytest.mark.budget(full_s=5)
 def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path, budget: Budget) -> None:
     drive(synchronous, scratch, budget)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.leases
+def test_grpc_calls_beside_a_mount_with_leases(cluster: Cluster, scratch: Path, budget: Budget) -> None:
+    class Machine(WithGrpc):
+        mounts = (cluster.mountpoint / "grpc",) * 2
+        local = scratch / "grpc"
+
+    with (
+        contextlib.closing(GrpcClient(cluster.plan.admin_addresses, VOLUME)) as Machine.client,
+        cluster.admin() as Machine.admin,
+    ):
+        Machine.succeeded = set()
+        machine = Machine()
+        machine.begin([(0, call) for call in GRPC_SUCCESSES.items()])
+        machine.teardown()
+        assert Machine.succeeded == set(GRPC_CALLS)
+        budget.run_machine(Machine, steps=30, examples=5)
+    assert Machine.recalls > 0

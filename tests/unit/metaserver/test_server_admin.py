@@ -8,6 +8,7 @@ import json
 
 import grpc
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
@@ -15,8 +16,7 @@ from keelfs.core import keys, reads
 from keelfs.core.model import Extent
 from keelfs.metaserver.admin.inode_info import object_keys
 from keelfs.metaserver.admin.status import pending_deletion_counts
-from keelfs.metaserver.port.health import CLIENTS
-from keelfs.metaserver.port.ports import ADMIN_SERVICE
+from keelfs.metaserver.port.ports import ADMIN_SERVICE, META_SERVICE
 from keelfs.protos import admin_pb2, meta_pb2
 from keelfs.protos.meta_pb2 import End
 from tests.kit.servers.stream_peer import ino_of, serving
@@ -147,7 +147,7 @@ async def test_object_keys_are_those_of_the_blocks_that_an_extent_uses():
 async def test_health_and_reflection_are_on_the_admin_port(tmp_path):
     async with serving(tmp_path) as harness, grpc.aio.insecure_channel(harness.admin) as channel:
         stub = health_pb2_grpc.HealthStub(channel)
-        for service in ("", CLIENTS, ADMIN_SERVICE):
+        for service in ("", META_SERVICE, ADMIN_SERVICE):
             reply = await stub.Check(health_pb2.HealthCheckRequest(service=service))
             assert reply.status == health_pb2.HealthCheckResponse.SERVING
         listing = reflection_pb2.ServerReflectionRequest(list_services="")
@@ -155,6 +155,17 @@ async def test_health_and_reflection_are_on_the_admin_port(tmp_path):
         names = {one.name for reply in [await call.read()] for one in reply.list_services_response.service}
         assert ADMIN_SERVICE in names
         call.cancel()
+
+
+async def test_reflection_describes_a_method_with_files_from_which_go_code_can_be_generated(tmp_path):
+    symbols = (f"{META_SERVICE}.MkDir", f"{ADMIN_SERVICE}.SetQuota", f"{META_SERVICE}.Missing", "missing")
+    requests = (reflection_pb2.ServerReflectionRequest(file_containing_symbol=symbol) for symbol in symbols)
+    async with serving(tmp_path) as harness, grpc.aio.insecure_channel(harness.admin) as channel:
+        replies = [reply async for reply in reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(requests)]
+    assert [reply.HasField("error_response") for reply in replies] == [False, False, True, True]
+    for reply in replies:
+        for file in map(FileDescriptorProto.FromString, reply.file_descriptor_response.file_descriptor_proto):
+            assert file.options.go_package, file.name
 
 
 @pytest.mark.full
