@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -75,5 +76,6 @@ class Repacker:
         except FsError as error:
             if error.errno == errno.ENOENT:
                 return  # all of its files were removed or overwritten meanwhile
-            raise FsError(error.errno, f"{len(pack.owners)} files were not moved to a new pack: {error.detail}") from error
+            why = error.detail or os.strerror(error.errno)
+            raise FsError(error.errno, f"{len(pack.owners)} files were not moved to a new pack: {why}") from error
         self._done({one.ino for one in pack.owners}, pack.gain)

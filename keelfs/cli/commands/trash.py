@@ -243,7 +243,7 @@ def _tell(outcomes: list[MoveOutcome], as_json: bool) -> None:
     else:
         say(f"{counted(len(outcomes) - len(failed), 'file or directory is', 'files and directories are')} restored")
         for one in failed[:_FAILURES_SHOWN]:
-            say(f"{os.fsdecode(one.path)}: {_WHY.get(one.errno, one.detail)}")
+            say(f"{os.fsdecode(one.path)}: {_WHY.get(one.errno, one.detail or os.strerror(one.errno))}")
         if len(failed) > _FAILURES_SHOWN:
             say(f"... and {len(failed) - _FAILURES_SHOWN} more")
     losses = Losses()
