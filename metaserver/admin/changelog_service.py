@@ -169,7 +169,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def _require_own_position(self, request: changelog_pb2.WatchRequest, volume: int, log: Changelog) -> None:
         """Refuse a position that is from before the volume came from another Raft group, as far as its index shows that."""
         since = moves.find(self._txn, volume).since
-        if request.from_now or not since or mirror.find(self._txn) is not None:  # a mirror has indexes of its own
+        if request.from_now or not since:
             return
         await self._current()
         if request.after > log.last.index or (request.after < since and not request.once):
