@@ -91,18 +91,10 @@ def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
         recent.stall.place = recent.stall.place.partition(b"/")[0]
     for file in reply.set_aside:
         file.path = file.place = _HIDDEN
-    for quarantine in reply.quarantines:
-        quarantine.reason = _HIDDEN
     if reply.backup.rehearsal_error:
         reply.backup.rehearsal_error = _HIDDEN
     if reply.backup.rehearsal_warning:  # it may name an imported object, and so a file
         reply.backup.rehearsal_warning = _HIDDEN
-
-
-def _hide_in_volumes(*volumes: admin_pb2.Volume) -> None:
-    for volume in volumes:
-        if volume.HasField("quarantine"):
-            volume.quarantine.reason = _HIDDEN
 
 
 def _hide_in_mirror(reply: changelog_pb2.MirrorStatusReply) -> None:
@@ -141,10 +133,10 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "Checkpoint MarkDigest Digest", CallRule(_OPERATOR)),
     "Admin.EvictSession": CallRule(_OPERATOR, logged=True),
     **_rows("Admin", "RunBackup FlushBackups", CallRule(_OPERATOR, logged=True)),
-    "Admin.SetVolume": CallRule(_OPERATOR, _only_schedule, _hide_in_volumes, logged=True, shows=True),
+    "Admin.SetVolume": CallRule(_OPERATOR, _only_schedule, logged=True, shows=True),
     "Admin.Members": CallRule(_MIRROR + _OPERATOR),
-    "Admin.GetVolume": CallRule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
-    "Admin.ListVolumes": CallRule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
+    "Admin.GetVolume": CallRule(_MIRROR + _OPERATOR),
+    "Admin.ListVolumes": CallRule(_MIRROR + _OPERATOR),
     "Admin.RecallFiles": CallRule(_MOUNT),
     "Admin.Scan": CallRule(_MOUNT),
     "Admin.SaveImage": CallRule(_MIRROR, logged=True),
