@@ -77,6 +77,7 @@ class Describer:
         self._paths = paths
         self._wanted = wanted
         self._volumes: dict[int, str] = {}
+        self.has_met_mirroring = False  # a record dates from a time when another cluster made the changes
 
     async def changes(self, record: changelog_pb2.Record) -> AsyncIterator[changelog_pb2.Change]:
         """The requested changes of a record, in order. Raises Damaged."""
@@ -85,6 +86,7 @@ class Describer:
             operations = list(map(_op_of, entry.items))
         except DecodeError as error:
             raise Damaged(f"record {record.index} holds no entry") from error
+        self.has_met_mirroring |= any(kind in ("turn_mirror", "mirror_record") for kind, _ in operations)
         same, same_steps = frozenset(record.unchanged), frozenset(record.unchanged_steps)
         positions, step_numbers = itertools.count(), enumerate(record.step_numbers)
         async for at, (kind, op) in paced(enumerate(operations)):

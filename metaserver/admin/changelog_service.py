@@ -158,6 +158,11 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                         found, size = [], 0
                     found.append(change)
                     size += change.ByteSize()
+                if describer.has_met_mirroring and wanted.volume and not request.once:
+                    yield self._changes(found, after, digest)
+                    why = f"after position {after} this cluster was a mirror, so its changelog lacks the volume's changes"
+                    advice = "compare the tree itself, and watch the site that owns the data now, without a position"
+                    raise AdminError(errno.ERANGE, "mirror", f"{why}; {advice}")
                 after, digest = record.index, record.digest
                 if size >= _MESSAGE_BYTES:
                     yield self._changes(found, after, digest)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-from contextlib import closing
+from contextlib import closing, suppress
 
 import grpc
 import pytest
@@ -19,7 +19,7 @@ from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import FsError
 from keelfs.metaserver.mirror import new_source, promotion, switchover
 from keelfs.protocol.client_stream import Disconnected
-from keelfs.protos import changelog_pb2, meta_pb2
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from tests.kit.servers.mirrored import copied, equal, mirror_stub, promote, sites, state_of
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
@@ -241,3 +241,21 @@ async def test_a_switchover_that_would_leave_something_behind_changes_nothing(tm
         with pytest.raises(grpc.aio.AioRpcError, match=why):
             await hand_over(east, west)
         assert succession.fence(east.server.store) is None
+
+
+async def test_a_watch_fails_instead_of_skipping_the_changes_of_the_other_site(tmp_path):
+    async with sites(tmp_path, "west") as (east, west), grpc.aio.insecure_channel(east.admin) as channel:
+        watch = changelog_pb2_grpc.ChangelogStub(channel).Watch
+        running = watch(changelog_pb2.WatchRequest(volume="vol", from_now=True), timeout=60)
+        start = await running.read()
+        for old, new, kept, own in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
+            await fill(new, own)
+            await hand_over(old, new, kept)
+            await equal(new, old)
+            await new.server.leader_state.writes.call(ops.SetVolume(1, '{"far_store": ""}'))
+        resumed = watch(changelog_pb2.WatchRequest(volume="vol", after=start.index, digest=start.digest), timeout=60)
+        for call in (running, resumed):
+            with suppress(grpc.aio.AioRpcError):
+                while await call.read() is not grpc.aio.EOF:
+                    pass
+            assert await call.code() is grpc.StatusCode.OUT_OF_RANGE
