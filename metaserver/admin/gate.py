@@ -50,7 +50,7 @@ from keelfs.metaserver.groups import addresses, referrals
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.call_shares import CallShares
 from keelfs.metaserver.resources import ServerResources
-from keelfs.protos import decoding
+from keelfs.protos import admin_pb2, decoding
 from keelfs.protos.referral import RELAY
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from keelfs.raft.errors import ReplicationError
@@ -209,7 +209,8 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     def _other_group(self, method: str, request: object, grants: tuple[Grant, ...]) -> int:
         """The Raft group that has to answer; 0 if it is this one, or if the caller may not know."""
-        if method in OF_CATALOG and self._resources.config.group != FIRST and not getattr(request, "copied", False):
+        is_local = isinstance(request, admin_pb2.ListGroupsRequest) and request.local
+        if method in OF_CATALOG and self._resources.config.group != FIRST and not is_local:
             return FIRST
         volume = volume_named(method, request)
         is_told = self._leadership.opened_s is not None and referrals.may_know(grants, volume)

@@ -161,7 +161,7 @@ def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
     deletes = Queue(pending_deletion(1), pending_deletion(2)).deletes(delay_s=0)
 
     def session(number, volume=1, connected=True):
-        return SimpleNamespace(id=number, volume=volume, stream=bare_stream() if connected else None)
+        return SimpleNamespace(id=number, volume=volume, is_stateless=False, stream=bare_stream() if connected else None)
 
     sessions = [session(1), session(2, connected=False), session(3), session(4, volume=2)]
     told = []
@@ -207,7 +207,7 @@ def test_a_long_queue_is_read_once_however_many_slices_are_assigned_or_must_stay
 
 
 def test_more_sessions_are_told_of_a_larger_backlog():
-    sessions = [SimpleNamespace(id=number, volume=1, stream=bare_stream()) for number in range(1, 9)]
+    sessions = [SimpleNamespace(id=number, volume=1, is_stateless=False, stream=bare_stream()) for number in range(1, 9)]
     Queue(*map(pending_deletion, range(1, 1000))).deletes(delay_s=0).announce(sessions)
     assert [session.id for session in sessions if session.stream.frame.notifications] == [1, 2, 3, 4]
 

@@ -133,7 +133,7 @@ async def test_only_undo_snapshots_without_a_hold_expire(scene: Scene) -> None:
     assert not await scene.keep(0)
     for name, period in ((b"before-restore-mine", ""), (b"before-restore-1", UNDO), (b"before-restore-2", UNDO)):
         made = await scene.peer.change(create_snapshot=pb.CreateSnapshot(ino=scene.ino, name=name, period=period))
-    await scene.call(ops.HoldSnapshot(scene.volume, made.first, "job", False, ops.ROOT))
+    await scene.call(ops.HoldSnapshot(scene.volume, made.snapshot, "job", False, ops.ROOT))
     assert len(await scene.later(7 * 24 - 1)) == 3
     assert [one.name for one in await scene.later()] == [b"before-restore-mine", b"before-restore-2"]
 
