@@ -516,6 +516,8 @@ class MirrorCopier:
         """Report a loss if a sample that the probe has missed is still missing and in use. Returns whether one is."""
         if not (suspects := self._probe.missing):
             return False
+        # A probe that overlapped the last scan may report a sample that this scan has replaced.
+        suspects = {sample: place for sample, place in suspects.items() if self._samples.get(sample.volume) == sample}
         missing = [sample for sample, place in suspects.items() if self._insist(partial(self._probe.lacks, sample, place))]
         self._probe.missing = {}
         if not missing:
