@@ -83,7 +83,7 @@ def ticket(request: Any, client: RemoteCaller) -> bytes:
         return b""
     request_id = _bounded("request_id", request.request_id.encode(), REQUEST_ID_BYTES_MAX, errno.EINVAL)
     if client.limit is not None:  # tokens for different directories may have the same identity
-        request_id = len(client.limit.path).to_bytes(4) + client.limit.path + request_id
+        request_id = client.limit.path + b"\0" + request_id  # no directory's path contains NUL
     request.DiscardUnknownFields()
     return receipts.ticket(request_id, request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True))
 
