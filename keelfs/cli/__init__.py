@@ -8,4 +8,4 @@
 
 from keelfs.base import grpc_engine
 
-grpc_engine.turn_off()  # commands import gRPC before they import the server
+grpc_engine.turn_off()  # The server does this too, but commands import gRPC before they import the server.

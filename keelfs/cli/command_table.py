@@ -20,11 +20,11 @@ class CommandEntry(NamedTuple):
     setting_options: tuple[type[SettingOptions], ...] = ()
     usage_code: int = ExitCode.USAGE
     failure_code: int = ExitCode.FAILURE
-    sets_up: bool = False  # it prepares the directory of --data, where no server may start if it fails
+    sets_up: bool = False  # The command initializes the directory of --data. If it fails, no server may start there.
 
 
-class Lists(NamedTuple):
-    """A group of commands: those whose names start with its name."""
+class GroupEntry(NamedTuple):
+    """A group of commands. It contains every command whose full name starts with the group's name."""
 
     help: str
     hidden: bool = False
@@ -37,7 +37,7 @@ _TLS_TOKEN_KEY: Final = (TlsOptions, TokenOptions, KeyOptions)
 _DATA: Final = (StoreOptions, *_TLS_TOKEN_KEY)
 
 #: The rows under each heading of `keelfs --help`.
-SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
+SECTIONS: Final[dict[str, dict[str, CommandEntry | GroupEntry]]] = {
     "Get started": {
         "up": CommandEntry("up.up"),
         "down": CommandEntry("up.down"),
@@ -47,16 +47,16 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "status": CommandEntry("status.status", _TLS),
     },
     "Work with files": {
-        "file": Lists("Inspect, clone and remove files and whole trees."),
+        "file": GroupEntry("Inspect, clone and remove files and whole trees."),
         "file info": CommandEntry("info.info", _TLS),
         "file summary": CommandEntry("summary.summary", _TLS),
         "file recall": CommandEntry("recall.recall", _TLS),
         "file clone": CommandEntry("clone.clone", _TLS_TOKEN),
         "file remove": CommandEntry("trash.remove", _TLS),
-        "trash": Lists("List and restore removed files."),
+        "trash": GroupEntry("List and restore removed files."),
         "trash list": CommandEntry("trash.list_removed", _TLS_TOKEN),
         "trash restore": CommandEntry("trash.restore", _TLS_TOKEN),
-        "snapshot": Lists("Keep versions of directories."),
+        "snapshot": GroupEntry("Keep versions of directories."),
         "snapshot create": CommandEntry("snapshot.create", _TLS_TOKEN),
         "snapshot list": CommandEntry("snapshot.list_snapshots", _TLS_TOKEN),
         "snapshot diff": CommandEntry("snapshot.diff", _TLS_TOKEN),
@@ -73,7 +73,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "export": CommandEntry("transfer.export_files", _DATA),
     },
     "Manage volumes and access": {
-        "volume": Lists("List, change, encrypt, dump and delete volumes."),
+        "volume": GroupEntry("List, change, encrypt, dump and delete volumes."),
         "volume list": CommandEntry("volume.list_volumes", _TLS),
         "volume show": CommandEntry("volume.show_volume", _TLS),
         "volume set": CommandEntry("volume.set_volume", _TLS),
@@ -82,7 +82,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "volume attach": CommandEntry("junction.attach", _TLS),
         "volume detach": CommandEntry("junction.detach", _TLS),
         "volume junctions": CommandEntry("junction.list_junctions", _TLS),
-        "volume key": Lists("Create and rotate the keys of encrypted volumes."),
+        "volume key": GroupEntry("Create and rotate the keys of encrypted volumes."),
         "volume key create": CommandEntry("key.create"),
         "volume key enable": CommandEntry("key.enable", _TLS_KEY),
         "volume key rotate": CommandEntry("key.rotate", _TLS_KEY),
@@ -90,25 +90,25 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "volume load": CommandEntry("dump.load", _TLS),
         "volume release": CommandEntry("volume.release_volume", _TLS),
         "volume claim": CommandEntry("volume.claim_volume", _TLS),
-        "quota": Lists("Set and show limits of directories and users."),
+        "quota": GroupEntry("Set and show limits of directories and users."),
         "quota set": CommandEntry("quota.set_quota", _TLS),
         "quota unset": CommandEntry("quota.unset_quota", _TLS),
         "quota get": CommandEntry("quota.get_quota", _TLS),
         "quota list": CommandEntry("quota.list_quotas", _TLS),
         "quota check": CommandEntry("quota.check_quotas", _TLS),
-        "policy": Lists("Remove old files, or move them to cheaper storage, by rules."),
+        "policy": GroupEntry("Remove old files, or move them to cheaper storage, by rules."),
         "policy set": CommandEntry("policy.set_policy", _TLS),
         "policy show": CommandEntry("policy.show_policy", _TLS),
         "policy list": CommandEntry("policy.list_policies", _TLS),
         "policy remove": CommandEntry("policy.remove_policy", _TLS),
         "policy run": CommandEntry("policy.run_policies", _TLS),
         "policy expiring": CommandEntry("policy.expiring", _TLS),
-        "grant": Lists("Say who may mount and administer what."),
+        "grant": GroupEntry("Manage the rights to mount and administer volumes."),
         "grant add": CommandEntry("grant.add", _TLS),
         "grant list": CommandEntry("grant.list_grants", _TLS),
         "grant show": CommandEntry("grant.show", _TLS),
         "grant revoke": CommandEntry("grant.revoke", _TLS),
-        "token": Lists("Create short-lived credentials for programs without a certificate."),
+        "token": GroupEntry("Create short-lived credentials for programs without a certificate."),
         "token create": CommandEntry("token.create", _TLS),
         "token revoke": CommandEntry("token.revoke", _TLS),
         "token login": CommandEntry("token.login", _TLS),
@@ -116,7 +116,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
     },
     "Run servers": {
         "server": CommandEntry("server.server"),
-        "cluster": Lists("Create, change and repair a cluster; its certificates and dashboard."),
+        "cluster": GroupEntry("Create, change and repair a cluster; manage its certificates and dashboard."),
         "cluster init": CommandEntry("cluster.nodes.init", sets_up=True),
         "cluster add": CommandEntry("cluster.nodes.add", sets_up=True),
         "cluster promote": CommandEntry("cluster.members.promote", _TLS),
@@ -124,13 +124,13 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "cluster transfer": CommandEntry("cluster.members.transfer", _TLS),
         "cluster reconnect": CommandEntry("cluster.members.reconnect", _TLS),
         "cluster finalize": CommandEntry("cluster.members.finalize", _TLS),
-        "cluster group": Lists("Add, list, move and drain Raft groups."),
+        "cluster group": GroupEntry("Add, list, move and drain Raft groups."),
         "cluster group add": CommandEntry("cluster.groups.add", _TLS),
         "cluster group list": CommandEntry("cluster.groups.list_groups", _TLS),
         "cluster group set": CommandEntry("cluster.groups.set_nodes", _TLS),
         "cluster group drain": CommandEntry("cluster.groups.drain", _TLS),
         "cluster dashboard": CommandEntry("observe.dashboard.dashboard", _TLS),
-        "cluster certs": Lists("Create, renew and show certificates."),
+        "cluster certs": GroupEntry("Create, renew and show certificates."),
         "cluster certs make": CommandEntry("certs.make"),
         "cluster certs init": CommandEntry("certs.init"),
         "cluster certs node": CommandEntry("certs.node"),
@@ -143,14 +143,14 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "cluster verify": CommandEntry("cluster.verify.verify", _TLS),
         "cluster recover": CommandEntry("cluster.nodes.recover"),
         "cluster waive": CommandEntry("cluster.nodes.waive"),
-        "backup": Lists("Set up, check and restore the backups that survive the servers."),
+        "backup": GroupEntry("Set up, check and restore backups of the metadata."),
         "backup setup": CommandEntry("backup.setup", _TLS),
         "backup run": CommandEntry("backup.run", _TLS),
         "backup list": CommandEntry("backup.list_backups", _TLS),
         "backup verify": CommandEntry("backup.verify", _TLS),
         "backup restore": CommandEntry("backup.restore", sets_up=True),
         "backup delete": CommandEntry("backup.delete", _TLS),
-        "mirror": Lists("Create and manage mirrors of a cluster."),
+        "mirror": GroupEntry("Create and manage mirrors of a cluster."),
         "mirror create": CommandEntry("mirror.create", sets_up=True),
         "mirror status": CommandEntry("mirror.status", _TLS),
         "mirror store": CommandEntry("mirror.set_store", _TLS),
@@ -162,10 +162,10 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "mirror follow": CommandEntry("mirror.follow", _TLS),
         "mirror lost": CommandEntry("mirror.lost", _TLS),
         "mirror demote": CommandEntry("mirror.demote"),
-        "gateway": Lists("Serve a volume over S3 or WebDAV, without a mount."),
+        "gateway": GroupEntry("Serve a volume over S3 or WebDAV, without a mount."),
         "gateway s3": CommandEntry("gateway.s3", _DATA),
         "gateway webdav": CommandEntry("gateway.webdav", _DATA),
-        "csi": Lists("Run the components of the CSI driver. Only the Helm chart's pods do.", hidden=True),
+        "csi": GroupEntry("Run the components of the CSI driver. Used only by the Helm chart's pods.", hidden=True),
         "csi controller": CommandEntry("csi.controller.controller"),
         "csi node": CommandEntry("csi.node.node"),
         "csi setup": CommandEntry("csi.meta.setup"),
@@ -176,7 +176,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
     "Monitor and maintain": {
         "top": CommandEntry("observe.top.top", _TLS),
         "doctor": CommandEntry("observe.doctor.doctor", _TLS_TOKEN),
-        "client": Lists("Profile, benchmark, upgrade and set up this machine's mounts."),
+        "client": GroupEntry("Profile, benchmark, upgrade and set up this machine's mounts."),
         "client profile": CommandEntry("observe.requests.profile"),
         "client log": CommandEntry("observe.requests.log"),
         "client bench": CommandEntry("bench.bench"),

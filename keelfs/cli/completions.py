@@ -1,4 +1,4 @@
-"""What the Tab key knows about the options of all commands. Importing a command would take too long for that.
+"""Shell completion of options, from a generated table. Importing a command at each press of Tab would be too slow.
 
 `python -m tests.command_reference` writes the table, and a test keeps it up to date.
 """
@@ -15,8 +15,8 @@ from typer.core import TyperCommand, TyperOption
 TABLE: Final = Path(__file__).with_suffix(".jsonl")
 
 
-def stand_in(name: str) -> TyperCommand:
-    """Return a command that cannot run, but completes like the one with this full name."""
+def stub_command(name: str) -> TyperCommand:
+    """Return a stub that cannot run, but has the same completions as the command with the full name `name`."""
     rows = map(json.loads, TABLE.read_bytes().splitlines())
     return TyperCommand(name, params=[_option(**option) for option, commands in rows if name in commands])
 

@@ -1,4 +1,4 @@
-"""The options with which a command reaches a cluster and its data. They override the site's settings of the same names."""
+"""The options for a command's credentials and keys. They override the site's settings of the same names."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import typer
 
 @dataclass(frozen=True, slots=True)
 class TlsOptions:
-    """The options of every command that asks a server."""
+    """The options of every command that connects to a server."""
 
     heading: ClassVar[str] = "Connection"
 
@@ -28,8 +28,8 @@ class TlsOptions:
 
     def overrides(self) -> dict[str, Any]:
         files = {"tls_ca": self.tls_ca, "tls_cert": self.tls_cert, "tls_key": self.tls_key}
-        given: dict[str, Any] = {name: os.path.abspath(file) for name, file in files.items() if file}
-        return given | {"insecure": True} if self.insecure else given
+        overrides: dict[str, Any] = {name: os.path.abspath(file) for name, file in files.items() if file}
+        return overrides | {"insecure": True} if self.insecure else overrides
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class KeyOptions:
     ] = None
 
     def overrides(self) -> dict[str, Any]:
-        if "" in (self.key_file, self.key_command):  # an unset shell variable must not create a plain volume
+        if "" in (self.key_file, self.key_command):  # an unset shell variable must not create an unencrypted volume
             raise typer.BadParameter("--key-file or --key-command is empty; give it a value, or leave it out")
         if self.key_file and self.key_command:
             raise typer.BadParameter("give --key-file or --key-command, not both")

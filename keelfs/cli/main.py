@@ -2,8 +2,8 @@
 
 A user never sees a traceback. KEELFS_DEBUG=1 adds it for a bug report.
 
-Only the module of the command that is asked for is imported, and what it needs: most of a short command's time is imports.
-The Tab key and the lists of commands in `--help` import none.
+To start quickly, this imports only the module of the requested command: most of a short command's time goes to imports. Shell
+completion and the command lists of `--help` import no command at all.
 """
 
 from __future__ import annotations
@@ -29,39 +29,43 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli import completions, examples
 from keelfs.cli.command import Command, CommandList
-from keelfs.cli.command_table import COMMANDS, SECTIONS, CommandEntry, Lists
+from keelfs.cli.command_table import COMMANDS, SECTIONS, CommandEntry, GroupEntry
 from keelfs.cli.outage_notice import reporting_outages
 
-_FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+_NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
-class _Listed(TyperCommand):
-    """Stands in for a command or a group in a list. It has only a name and a help text."""
+class _Placeholder(TyperCommand):
+    """Represents a command or group that is listed but not loaded. It has only a name and a help text."""
 
 
 class _CommandList(CommandList):
     order = tuple(COMMANDS)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Find a command, and load it if it was only listed. The Tab key's words are not in the program's arguments."""
-        if args[0] not in self.commands and not args[0].startswith("-") and not ctx.resilient_parsing:
-            from keelfs.cli.near_misses import refusal
+        """Find a command, and load it if it is only a placeholder.
 
-            ctx.fail(refusal(self.words_of(ctx), args))
-        found: Any
-        name, found, rest = super().resolve_command(ctx, args)
-        if isinstance(found, _Listed):
+        Shell completion needs this, because its words are not in the program's arguments, which decide what is loaded at
+        startup.
+        """
+        if args[0] not in self.commands and not args[0].startswith("-") and not ctx.resilient_parsing:
+            from keelfs.cli.near_misses import unknown_command_message
+
+            ctx.fail(unknown_command_message(self.words_of(ctx), args))
+        command: Any
+        name, command, rest = super().resolve_command(ctx, args)
+        if isinstance(command, _Placeholder):
             path = [*self.words_of(ctx), args[0]]
-            if ctx.resilient_parsing and isinstance(COMMANDS[" ".join(path)], CommandEntry):  # it only completes
-                return name, completions.stand_in(" ".join(path)), rest
-            found = typer.main.get_command(make_app(path))
+            if ctx.resilient_parsing and isinstance(COMMANDS[" ".join(path)], CommandEntry):  # shell completion
+                return name, completions.stub_command(" ".join(path)), rest
+            command = typer.main.get_command(make_app(path))
             for word in path:
-                found = found.commands[word]
-        return name, found, rest
+                command = command.commands[word]
+        return name, command, rest
 
 
 def make_app(words: Sequence[str] | None = None) -> typer.Typer:
-    """Build the command line for these words: the command that they name, or the list of their group. None loads all."""
+    """Build the typer app, loading only the command or group that `words` names. If `words` is None, load everything."""
     root = typer.Typer(
         name="keelfs",
         cls=_CommandList,
@@ -69,30 +73,32 @@ def make_app(words: Sequence[str] | None = None) -> typer.Typer:
         epilog="Try it: keelfs up ./keel ./mnt",
         no_args_is_help=True,
         pretty_exceptions_enable=False,
-        rich_markup_mode=None,  # help texts are plain: [/subdir] is no markup
+        rich_markup_mode=None,  # help texts are plain text: [/subdir] is not markup
         context_settings={"help_option_names": ["-h", "--help"]},
     )
-    root.callback()(_options)  # without it a command that is alone would have no name
+    root.callback()(_options)  # without a callback, typer would run a single command without its name
     if words and words[0] == "--version":
         return root
-    asked = _command_in(words or ())
+    requested = _command_in(words or ())
     groups = {"": root}
     for heading, rows in SECTIONS.items():
         for name, row in rows.items():
-            above, _, last = name.rpartition(" ")
-            panel = None if above else heading
-            is_loaded = words is None or f"{asked} ".startswith(f"{name} ")
-            if is_loaded and isinstance(row, Lists):
+            parent, _, last_word = name.rpartition(" ")
+            panel = None if parent else heading
+            is_loaded = words is None or f"{requested} ".startswith(f"{name} ")
+            if is_loaded and isinstance(row, GroupEntry):
                 groups[name] = typer.Typer(cls=_CommandList, help=row.help, hidden=row.hidden, no_args_is_help=True)
-                groups[above].add_typer(groups[name], name=last, rich_help_panel=panel)
+                groups[parent].add_typer(groups[name], name=last_word, rich_help_panel=panel)
             elif is_loaded and isinstance(row, CommandEntry):
-                module, function = _place_of(row)
-                kind = type("Command", (Command,), row._asdict())
-                register = groups[above].command(last, cls=kind, epilog=examples.of(name), rich_help_panel=panel)
+                module, function = _module_and_function(row)
+                command_class = type("Command", (Command,), row._asdict())
+                register = groups[parent].command(last_word, cls=command_class, epilog=examples.of(name), rich_help_panel=panel)
                 register(getattr(import_module(module), function))
-            elif above == asked:
-                text, hidden = row if isinstance(row, Lists) else (_docstring(*_place_of(row)), False)
-                groups[above].command(last, cls=_Listed, help=text, hidden=hidden, rich_help_panel=panel)(lambda: None)
+            elif parent == requested:
+                text, hidden = row if isinstance(row, GroupEntry) else (_docstring(*_module_and_function(row)), False)
+                groups[parent].command(last_word, cls=_Placeholder, help=text, hidden=hidden, rich_help_panel=panel)(
+                    lambda: None
+                )
     return root
 
 
@@ -104,18 +110,18 @@ def _command_in(words: Sequence[str]) -> str:
     return " ".join(words[:count])
 
 
-def _with_options_for_words(words: list[str]) -> list[str]:
-    """Turn `version` and `help` into their options, where they stand in the place of a command."""
+def _expand_aliases(words: list[str]) -> list[str]:
+    """Replace `version` and `help` with `--version` and `--help`, if they appear in place of a command."""
     if words[:1] in (["version"], ["-V"]):
         return ["--version", *words[1:]]
     name = _command_in(words)
-    at = len(name.split())
-    if words[at : at + 1] == ["help"] and not isinstance(COMMANDS.get(name), CommandEntry):
-        return _with_options_for_words([*words[:at], *words[at + 1 :], "--help"])
+    position = len(name.split())
+    if words[position : position + 1] == ["help"] and not isinstance(COMMANDS.get(name), CommandEntry):
+        return _expand_aliases([*words[:position], *words[position + 1 :], "--help"])
     return words
 
 
-def _place_of(row: CommandEntry) -> tuple[str, str]:
+def _module_and_function(row: CommandEntry) -> tuple[str, str]:
     module, _, function = f"keelfs.cli.commands.{row.function}".rpartition(".")
     return module, function
 
@@ -123,12 +129,14 @@ def _place_of(row: CommandEntry) -> tuple[str, str]:
 def _docstring(module: str, function: str) -> str | None:
     """Read a function's docstring from its module's bytecode, without running the module's imports."""
     spec: Any = find_spec(module)
-    codes = {one.co_name: one for one in spec.loader.get_code(module).co_consts if isinstance(one, CodeType)}
+    codes = {
+        constant.co_name: constant for constant in spec.loader.get_code(module).co_consts if isinstance(constant, CodeType)
+    }
     return FunctionType(codes[function], {}).__doc__
 
 
-def _show_version(wanted: bool) -> None:
-    if wanted:
+def _show_version(is_requested: bool) -> None:
+    if is_requested:
         sys.stdout.write(f"keelfs {__version__}\n")
         raise typer.Exit
 
@@ -142,7 +150,7 @@ def _options(
 
 
 def _drop_output() -> None:
-    """Redirect stdout to /dev/null, or the interpreter would fail to write what it still holds at the end."""
+    """Redirect stdout to /dev/null. Otherwise the interpreter would fail again when it flushes stdout at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -164,11 +172,11 @@ def _run(words: list[str]) -> None:
         try:
             app(words)
         except ClientError as error:
-            from keelfs.client.volume_url import BelowJunction  # here: `keelfs --version` needs none of its imports
+            from keelfs.client.volume_url import BelowJunction  # imported late, to keep `keelfs --version` fast
 
-            if not isinstance(error, BelowJunction) or words == (further := [*map(error.respelled, words)]):
+            if not isinstance(error, BelowJunction) or words == (rewritten := [*map(error.respelled, words)]):
                 raise
-            words = further
+            words = rewritten
 
 
 def main() -> None:
@@ -177,25 +185,25 @@ def main() -> None:
     try:
         try:
             with reporting_outages(sys.argv[1:]):
-                _run(_with_options_for_words(sys.argv[1:]))
+                _run(_expand_aliases(sys.argv[1:]))
         finally:
-            if sys.stdout is not None:  # it was closed by the caller
-                sys.stdout.flush()  # here, where a failure gets its message
+            if sys.stdout is not None:  # None if the caller has closed it
+                sys.stdout.flush()  # flush now, so that the handlers below report a write error
     except ClientError as error:
         fail(str(error))
         sys.exit(error.exit_code)
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)
     except BrokenPipeError:
-        # The reader of a pipe has seen enough; stdout is gone, so nothing may be flushed to it any more.
+        # The reader has closed the pipe, as `head` does. Nothing may be flushed to stdout any more.
         _drop_output()
         sys.exit(ExitCode.FAILURE)
     except PermissionError as error:
-        where = f"{os.fsdecode(error.filename)}: " if error.filename else ""
-        fail(f"{where}permission denied; run the command as the owner, or as root")
+        prefix = f"{os.fsdecode(error.filename)}: " if error.filename else ""
+        fail(f"{prefix}permission denied; run the command as the owner, or as root")
         sys.exit(ExitCode.DENIED)
     except Exception as error:
-        if isinstance(error, OSError) and error.errno in _FULL:
+        if isinstance(error, OSError) and error.errno in _NO_SPACE_ERRNOS:
             fail(f"cannot write the output: {error}; free some space, and repeat the command")
             _drop_output()
         else:

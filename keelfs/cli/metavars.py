@@ -1,10 +1,10 @@
-"""The words that stand for values in `--help`, where typer would show Python's types."""
+"""The metavars (placeholders for values) that `--help` shows instead of typer's Python types."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-#: For each word, the options that take such a value. An entry is a whole name, or the last word of names.
+#: Maps each metavar to the options that use it. An option is listed by its full name, or by the last word of its name.
 _OPTIONS: Final = {
     "COUNT": "backups count depth files inodes jobs limit nodes replicas sessions",
     "DIR": "admin-secret certs data",
@@ -25,19 +25,19 @@ _WORDS: Final = {option: word for word, options in _OPTIONS.items() for option i
 
 
 def of_option(option: Any) -> str:
-    """The word for an option without a `metavar`: from the table, or else its name's last word (`--cache-dir DIR`)."""
+    """Return an option's default metavar: from the table, or else the last word of its name (`--cache-dir DIR`)."""
     name = max(option.opts, key=len).lstrip("-")
     last: str = name.rpartition("-")[2]
     return _WORDS.get(name) or _WORDS.get(last) or last.upper()
 
 
 def of_argument(argument: Any) -> str:
-    """The word for an argument, with an ellipsis if it may be repeated."""
+    """Return an argument's metavar, with an ellipsis if the argument may be repeated."""
     word: str = (argument.metavar or argument.name.upper()).removesuffix("...")
     return (word[1:-1] if word.startswith("[") else word) + ("..." if argument.nargs < 0 else "")
 
 
 def usage(command: Any) -> list[str]:
-    """The arguments of a command, the optional ones in brackets."""
-    arguments = [one for one in command.params if one.param_type_name == "argument"]
-    return [of_argument(one) if one.required else f"[{of_argument(one)}]" for one in arguments]
+    """Return a command's arguments for its usage line, with the optional ones in brackets."""
+    arguments = [parameter for parameter in command.params if parameter.param_type_name == "argument"]
+    return [of_argument(argument) if argument.required else f"[{of_argument(argument)}]" for argument in arguments]

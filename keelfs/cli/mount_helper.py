@@ -57,7 +57,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("source", help="keel://host[:port]/volume[/subdir]")
     parser.add_argument("directory")
     parser.add_argument("-s", dest="sloppy", action="store_true", help="ignore unknown options")
-    parser.add_argument("-f", dest="fake", action="store_true", help="do everything but mounting")
+    parser.add_argument("-f", dest="fake", action="store_true", help="do everything except the actual mount")
     parser.add_argument("-n", action="store_true", help="ignored: there is no mtab")
     parser.add_argument("-v", action="store_true", help="ignored")
     parser.add_argument("-N", dest="namespace", help="not supported")
@@ -69,68 +69,66 @@ def _parser() -> argparse.ArgumentParser:
 def translate(options: str, *, sloppy: bool = False) -> Translation:
     """Translate fstab options into arguments of `keelfs mount`. Raises ClientError for an unknown option."""
     arguments: list[str] = []
-    plain: list[str] = []
+    kernel_options: list[str] = []
     credentials = ""
     retry_s = math.inf if {"_netdev", "nofail"} & {*options.split(",")} else 0.0
     for option in effective_options(options, sloppy=sloppy):
-        name, is_set, value = option.partition("=")
+        name, has_value, value = option.partition("=")
         if name == CREDENTIALS:
             credentials = value
         elif name == RETRY:
-            retry_s = parse_duration(value, lambda why: ClientError(f"{RETRY}: {why}", exit_code=ExitCode.USAGE))
-        elif name in SETTINGS and is_set:
+            retry_s = parse_duration(value, lambda reason: ClientError(f"{RETRY}: {reason}", exit_code=ExitCode.USAGE))
+        elif name in SETTINGS and has_value:
             arguments.append(f"--{name.replace('_', '-')}={value}")
         elif option in SWITCHES:
             arguments.append(f"--{option.replace('_', '-')}")
         elif option in KERNELS or option.startswith(SELINUX_OPTIONS):
-            plain.append(option)
+            kernel_options.append(option)
         elif name in SETTINGS and not sloppy:
             raise ClientError(f"the mount option {name} needs a value: {name}=VALUE", exit_code=ExitCode.USAGE)
         elif not sloppy:
-            known = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, RETRY, *KERNELS)))
-            raise ClientError(f"there is no mount option {name!r}; the options are {known}", exit_code=ExitCode.USAGE)
-    return Translation([*arguments, *(("-o", ",".join(plain)) if plain else ())], credentials, retry_s)
+            valid_names = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, RETRY, *KERNELS)))
+            raise ClientError(f"there is no mount option {name!r}; the options are {valid_names}", exit_code=ExitCode.USAGE)
+    return Translation([*arguments, *(("-o", ",".join(kernel_options)) if kernel_options else ())], credentials, retry_s)
 
 
 def run(words: Sequence[str]) -> None:
-    """Mount as these arguments say. Raises ClientError."""
-    given = _parser().parse_args(words)
-    if given.namespace:
+    """Mount a volume, given the arguments that mount(8) passes to its helper. Raises ClientError."""
+    args = _parser().parse_args(words)
+    if args.namespace:
         raise ClientError("-N is not supported; run mount in that namespace: nsenter --mount=...", exit_code=ExitCode.USAGE)
-    mountpoint, options = os.path.abspath(given.directory), ",".join(given.options)
+    mountpoint, options = os.path.abspath(args.directory), ",".join(args.options)
     if "remount" in options.split(","):
-        if not given.fake:
-            remount(mountpoint, [one for one in effective_options(options, sloppy=True) if one != "remount"])
+        if not args.fake:
+            remount(mountpoint, [option for option in effective_options(options, sloppy=True) if option != "remount"])
         return
-    translation = translate(options, sloppy=given.sloppy)
+    translation = translate(options, sloppy=args.sloppy)
     if translation.credentials:
         os.environ.update(read_credentials(Path(translation.credentials)))
         os.environ[CREDENTIALS_VARIABLE] = os.path.abspath(translation.credentials)
-    if given.fake:
+    if args.fake:
         return
     attempt = partial(
-        mount_in_background, given.source, Path(mountpoint), ["mount", given.source, mountpoint, *translation.arguments]
+        mount_in_background, args.source, Path(mountpoint), ["mount", args.source, mountpoint, *translation.arguments]
     )
     say_once = lru_cache(16)(say)
     with immutable(mountpoint) as is_protected:
-        meanwhile = "" if is_protected else f" (programs can write into the bare directory {mountpoint})"
-        patiently(
-            attempt, translation.retry_s, tell=lambda error: say_once(f"not mounted yet, trying again{meanwhile}: {error}")
-        )
+        warning = "" if is_protected else f" (programs can write into the bare directory {mountpoint})"
+        patiently(attempt, translation.retry_s, tell=lambda error: say_once(f"not mounted yet, trying again{warning}: {error}"))
 
 
 def run_unmount(words: Sequence[str]) -> None:
-    """Unmount as the arguments of umount(8)'s helpers say. Raises ClientError."""
+    """Unmount a volume, given the arguments that umount(8) passes to its helper. Raises ClientError."""
     parser = _Parser(prog="umount.fuse.keelfs", description="Unmount a KeelFS volume; run by umount(8).", allow_abbrev=False)
     parser.add_argument("directory")
     parser.add_argument("-l", dest="lazy", action="store_true", help="detach it now, and do not wait")
     parser.add_argument("-n", "-v", action="store_true", help="ignored")
     parser.add_argument("-t", dest="type", help="ignored")
-    given, others = parser.parse_known_args(words)
-    if others:  # such as -f
-        say(f"with {others[0]}, umount does not wait until all written data is stored")
+    args, unknown_args = parser.parse_known_args(words)
+    if unknown_args:  # such as -f
+        say(f"with {unknown_args[0]}, umount does not wait until all written data is stored")
         os.execvp("umount", ["umount", "--internal-only", "--no-canonicalize", *words])
-    unmount_and_store(Path(os.path.abspath(given.directory)), lazy=given.lazy)
+    unmount_and_store(Path(os.path.abspath(args.directory)), lazy=args.lazy)
 
 
 def main() -> None:

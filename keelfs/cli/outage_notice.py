@@ -1,6 +1,6 @@
-"""Tells the user when a command waits because its mount cannot reach the servers.
+"""Notifies the user when a command is blocked because its mount cannot reach the servers.
 
-A thread does that, because the command may wait inside any system call on its path.
+The check runs in a thread, because the command may block in any system call on the mount.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from keelfs.base.errors import ClientError
 
 #: The first words of the commands that plain users run on a mount.
 _ON_MOUNTS: Final = frozenset(("file", "find", "policy", "quota", "snapshot", "trash", "usage", "volume", "warmup", "watch"))
-_LOOK_S: Final = 1.0
+_POLL_INTERVAL_S: Final = 1.0
 
 
 @contextlib.contextmanager
@@ -32,13 +32,16 @@ def reporting_outages(words: Sequence[str]) -> Iterator[None]:
 
 
 def _report_outages(words: Sequence[str], ended: threading.Event) -> None:
-    """Report what two looks in a row have found. A mount also reconnects for a moment when its volume's settings change."""
-    told, before = set[str](), set[str]()
-    while not ended.wait(_LOOK_S):
+    """Report each volume that is unreachable in two consecutive polls.
+
+    One poll is not enough, because a mount also reconnects briefly when its volume's settings change.
+    """
+    reported, previous = set[str](), set[str]()
+    while not ended.wait(_POLL_INTERVAL_S):
         volumes = {volume for word in {os.curdir, *words[1:16]} for volume in _unreachable_at(word)}
-        for volume in sorted((volumes & before) - told):
+        for volume in sorted((volumes & previous) - reported):
             say(f"the mount cannot reach the servers of volume {volume}; commands on it wait until they are back")
-        told, before = volumes & before, volumes
+        reported, previous = volumes & previous, volumes
 
 
 def _unreachable_at(word: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""The options that say how a client uses the object store. They override the site's settings of the same names."""
+"""The options that control how a client uses the object store. They override the site's settings of the same names."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import typer
 
 
 def _limit(direction: str) -> Any:
-    return typer.Option(metavar="SIZE", help=f"Most bytes a second {direction} the store; 0 = no limit.", show_default="0")
+    return typer.Option(metavar="SIZE", help=f"Maximum bytes per second {direction} the store; 0 = no limit.", show_default="0")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class StoreOptions:
 
 @dataclass(frozen=True, slots=True)
 class DownloadOptions:
-    """The options of a cache group's member without a mount. It writes nothing, and its readers do the waiting."""
+    """The store options of a cache group member without a mount, which never uploads and leaves timeouts to its readers."""
 
     download_limit: Annotated[str, _limit("from")] = ""
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.admin_client import AdminClient, asked
+from keelfs.admin_client import AdminClient, cluster_client
 from keelfs.base.console import command, confirm, emit_json, emit_table, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -41,49 +41,52 @@ KeyOption = Annotated[
         "--recovery-key", metavar="FILE", help="File with the recovery key.", show_default="~/.config/keelfs/recovery"
     ),
 ]
-ClusterOption = Annotated[str, typer.Option(metavar="ID", help="Whose backups, if the store has those of several clusters.")]
+ClusterOption = Annotated[str, typer.Option(metavar="ID", help="The cluster, if the store has backups of several.")]
 VolumeOption = Annotated[str, typer.Option(help="Name or uuid of the volume.", show_default="that of SOURCE")]
 
 
-def describe(one: admin_pb2.Backup) -> dict[str, Any]:
-    """A backup as JSON (schema in docs/reference/json.md)."""
-    has_counts = bool(one.name) and not one.ends_timeline and not one.lacks_counts
+def describe(backup: admin_pb2.Backup) -> dict[str, Any]:
+    """Return a backup as JSON (schema in docs/reference/json.md)."""
+    has_counts = bool(backup.name) and not backup.ends_timeline and not backup.lacks_counts
     return {
-        "volume": one.volume,
-        "uuid": one.uuid,
-        "name": one.name or "latest",
-        "created_s": one.created_s,
-        "files": one.files if has_counts else None,
-        "bytes": one.bytes if has_counts else None,
+        "volume": backup.volume,
+        "uuid": backup.uuid,
+        "name": backup.name or "latest",
+        "created_s": backup.created_s,
+        "files": backup.files if has_counts else None,
+        "bytes": backup.bytes if has_counts else None,
     }
 
 
 def _volume_name(source: str) -> str:
-    """The volume that an argument names; empty for a server or a store."""
+    """Return the name of the volume in `source`, or an empty string if it names a server or a store."""
     return volume_of(source).volume if names_volume(source) and (source.startswith(SCHEME) or "://" not in source) else ""
 
 
 @contextlib.contextmanager
-def _opened(
+def _open_archive(
     source: str, admin_at: str, cluster: str, key: Path | None
 ) -> Iterator[tuple[OpenedArchive, AdminClient | None, str]]:
-    """The archive that SOURCE means. If that names a running cluster, also its client, and the uuid of a named volume."""
+    """Open the archive that SOURCE names, and yield it with an admin client and a volume's uuid.
+
+    The client is None if SOURCE is a store. The uuid is empty unless SOURCE names a volume.
+    """
     from keelfs.admin.backup import source as sources
 
     if sources.is_store(source):
-        with sources.in_store(source, cluster, key) as found:
-            yield found, None, ""
+        with sources.in_store(source, cluster, key) as archive:
+            yield archive, None, ""
         return
     if cluster:
         raise ClientError("--cluster chooses among the backups in a store; name the store", exit_code=ExitCode.USAGE)
-    with asked(source, admin_at) as client, sources.of_cluster(client.backup_settings()) as found:
+    with cluster_client(source, admin_at) as client, sources.of_cluster(client.backup_settings()) as archive:
         name = _volume_name(source)
-        yield found, client, VolumeSettings.parse(client.volume(name).settings_json).uuid if name else ""
+        yield archive, client, VolumeSettings.parse(client.volume(name).settings_json).uuid if name else ""
 
 
 def setup(
     server: ServerArgument = "",
-    store: Annotated[str, typer.Option(help="Object store for the backups.", show_default="the present one")] = "",
+    store: Annotated[str, typer.Option(help="Object store for the backups.", show_default="the current store")] = "",
     recovery_key: Annotated[
         Path | None,
         typer.Option(
@@ -92,7 +95,7 @@ def setup(
             show_default="~/.config/keelfs/recovery",
         ),
     ] = None,
-    off: Annotated[bool, typer.Option("--off", help="Make no more backups.")] = False,
+    off: Annotated[bool, typer.Option("--off", help="Turn backups off.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Choose the store of a cluster's backups, and save their recovery key. `keelfs format` does this for a first volume."""
@@ -104,9 +107,9 @@ def setup(
 
     if off and (store or recovery_key):
         raise ClientError("--off takes neither --store nor --recovery-key", exit_code=ExitCode.USAGE)
-    with asked(server, admin_at) as client:
-        before = client.backup_settings()
-        if not (off or store or before.store):
+    with cluster_client(server, admin_at) as client:
+        old_settings = client.backup_settings()
+        if not (off or store or old_settings.store):
             raise ClientError("this cluster makes no backups; give their store with --store", exit_code=ExitCode.USAGE)
         if store:
             require_no_mount(store)
@@ -114,12 +117,12 @@ def setup(
             with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
                 make_store(store)
         if off:
-            now = backup_setup.change(client, "", b"", say)
+            reply = backup_setup.change(client, "", b"", say)
         else:
-            now = backup_setup.set_up(client, store or before.store, recovery_key, say)
+            reply = backup_setup.set_up(client, store or old_settings.store, recovery_key, say)
     if off:
         say("this cluster makes no more backups: if its servers are lost, all its volumes are lost")
-    if now.groups_behind:
+    if reply.groups_behind:
         raise typer.Exit(ExitCode.PARTIAL)
 
 
@@ -128,25 +131,26 @@ def run(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Keep the present state of a volume, or of all volumes, as an earlier backup. The leader does this every hour."""
-    made, failed = [], 0
-    with asked(target, admin_at) as client:
+    """Save the current state of a volume, or of all volumes, as an earlier backup. The leader does this every hour."""
+    created, failure_count = [], 0
+    with cluster_client(target, admin_at) as client:
         name = _volume_name(target)
-        for one in [name] if name else [it.name for it in client.volumes() if not it.destroyed and not it.loading]:
+        names = [name] if name else [volume.name for volume in client.volumes() if not volume.destroyed and not volume.loading]
+        for volume_name in names:
             try:
-                made.append(client.run_backup(one))
+                created.append(client.run_backup(volume_name))
             except ClientError as error:
                 if name:
                     raise
-                failed += 1
-                fail(f"volume {one} is not backed up: {error}")
+                failure_count += 1
+                fail(f"volume {volume_name} is not backed up: {error}")
             else:
                 if not as_json:
-                    say(f"made backup {made[-1].name} of volume {one}")
+                    say(f"made backup {created[-1].name} of volume {volume_name}")
     if as_json:
-        emit_json([describe(one) for one in made])
-    if failed:
-        raise typer.Exit(ExitCode.PARTIAL if made else ExitCode.FAILURE)
+        emit_json([describe(backup) for backup in created])
+    if failure_count:
+        raise typer.Exit(ExitCode.PARTIAL if created else ExitCode.FAILURE)
 
 
 def list_backups(
@@ -160,27 +164,27 @@ def list_backups(
     """List the backups of a volume, or of all volumes."""
     from keelfs.admin.backup.source import backups, why_unusable
 
-    with _opened(source, admin_at, cluster, recovery_key) as (opened, _, uuid):
-        listed, ending = backups(opened.archive, volume or uuid), opened.archive.ending()
-        for why in why_unusable(opened.archive, listed):
-            say(f"warning: {why}")
-    found = [describe(backup.about) for backup in listed]
+    with _open_archive(source, admin_at, cluster, recovery_key) as (opened, _, uuid):
+        volume_backups, ending = backups(opened.archive, volume or uuid), opened.archive.ending()
+        for reason in why_unusable(opened.archive, volume_backups):
+            say(f"warning: {reason}")
+    records = [describe(backup.about) for backup in volume_backups]
     if ending:
         say(f"warning: the cluster no longer keeps these backups complete: {ending}")
     if as_json:
-        emit_json(found)
+        emit_json(records)
         return
-    is_ambiguous = len({one["volume"] for one in found}) < len({one["uuid"] for one in found})
+    is_ambiguous = len({record["volume"] for record in records}) < len({record["uuid"] for record in records})
     rows = [
         (
-            one["volume"],
-            *[one["uuid"]] * is_ambiguous,
-            one["name"],
-            time_text(one["created_s"] * 10**9)[:19],
-            "" if one["files"] is None else one["files"],
-            "" if one["bytes"] is None else size_text(one["bytes"]),
+            record["volume"],
+            *[record["uuid"]] * is_ambiguous,
+            record["name"],
+            time_text(record["created_s"] * 10**9)[:19],
+            "" if record["files"] is None else record["files"],
+            "" if record["bytes"] is None else size_text(record["bytes"]),
         )
-        for one in found
+        for record in records
     ]
     emit_table("", ("volume", *["uuid"] * is_ambiguous, "backup", "as of (UTC)", "files", "data"), rows)
 
@@ -190,7 +194,8 @@ def verify(
     group: GroupOption = None,
     cluster: ClusterOption = "",
     recovery_key: KeyOption = None,
-    scheduled: Annotated[bool, typer.Option("--scheduled", hidden=True)] = False,  # for a leader: its own group, quietly
+    # Set by a leader's scheduled rehearsal, which checks only its own Raft group and shows no progress.
+    scheduled: Annotated[bool, typer.Option("--scheduled", hidden=True)] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -200,46 +205,55 @@ def verify(
 
     grpc_engine.ignore_forks()
     results = []
-    with _opened(source, admin_at, cluster, recovery_key) as (opened, client, _):
-        lives: dict[int, AdminClient | None]
+    with _open_archive(source, admin_at, cluster, recovery_key) as (opened, client, _):
+        group_clients: dict[int, AdminClient | None]
         if client is None:
-            lives = {group or 1: None}
+            group_clients = {group or 1: None}
         elif scheduled:
             os.nice(10)
-            lives = {client.status(brief=True).group or 1: client}
+            group_clients = {client.status(brief=True).group or 1: client}
         else:
-            lives = {group: client.of_group(group)} if group else dict(client.each_group())
-        while lives:
-            live = lives.pop(number := min(lives))
-            results.append(found := rehearse(opened.archive, number, live, silent if scheduled else byte_progress))
-            lives |= {} if group else dict.fromkeys(found.further_groups)
-            if live is not None:
-                live.note_rehearsal(
-                    opened.archive.id, "; ".join(found.errors), "; ".join(found.warnings), needs_base=found.is_damaged
+            group_clients = {group: client.of_group(group)} if group else dict(client.each_group())
+        while group_clients:
+            number = min(group_clients)
+            live_client = group_clients.pop(number)
+            rehearsal = rehearse(opened.archive, number, live_client, silent if scheduled else byte_progress)
+            results.append(rehearsal)
+            if not group:
+                group_clients |= dict.fromkeys(rehearsal.further_groups)
+            if live_client is not None:
+                live_client.note_rehearsal(
+                    opened.archive.id,
+                    "; ".join(rehearsal.errors),
+                    "; ".join(rehearsal.warnings),
+                    needs_base=rehearsal.is_damaged,
                 )
             if not as_json and not scheduled:
-                _show_rehearsed(found, f"Raft group {number}: " if lives or len(results) > 1 else "")
+                _show_rehearsed(rehearsal, f"Raft group {number}: " if group_clients or len(results) > 1 else "")
     if as_json:
-        emit_json([asdict(one) for one in results])
-    if any(one.errors or one.warnings for one in results):
-        raise typer.Exit(ExitCode.FAILURE if any(one.errors for one in results) else ExitCode.PARTIAL)
+        emit_json([asdict(result) for result in results])
+    if any(result.errors or result.warnings for result in results):
+        raise typer.Exit(ExitCode.FAILURE if any(result.errors for result in results) else ExitCode.PARTIAL)
 
 
-def _show_rehearsed(found: Rehearsed, about: str) -> None:
-    for text in found.warnings:
-        say(f"warning: {about}{text}")
-    for text in found.errors:
-        fail(f"{about}{text}")
-    if not found.errors:
-        counts = [(found.volumes, "volume"), (found.inodes, "inode"), (found.objects, "object")]
-        what = ", ".join(counted(count, name, f"{name}s") for count, name in counts)
-        when = "equal to the live state" if found.is_compared else f"as of {time_text(found.wall_ns)[:19]} UTC"
-        say(f"{about}a restore works: {what}, {when}; {counted(found.earlier_backups, 'earlier backup', 'earlier backups')}")
+def _show_rehearsed(rehearsal: Rehearsed, prefix: str) -> None:
+    for text in rehearsal.warnings:
+        say(f"warning: {prefix}{text}")
+    for text in rehearsal.errors:
+        fail(f"{prefix}{text}")
+    if not rehearsal.errors:
+        counts = [(rehearsal.volumes, "volume"), (rehearsal.inodes, "inode"), (rehearsal.objects, "object")]
+        totals = ", ".join(counted(count, name, f"{name}s") for count, name in counts)
+        freshness = "equal to the live state" if rehearsal.is_compared else f"as of {time_text(rehearsal.wall_ns)[:19]} UTC"
+        earlier = counted(rehearsal.earlier_backups, "earlier backup", "earlier backups")
+        say(f"{prefix}a restore works: {totals}, {freshness}; {earlier}")
 
 
 def restore(
     source: SourceArgument,
-    url: Annotated[str, typer.Argument(metavar="[URL]", help="Restore one volume, as this new one: keel://host/volume.")] = "",
+    url: Annotated[
+        str, typer.Argument(metavar="[URL]", help="Restore one volume under this new URL: keel://host/volume.")
+    ] = "",
     data: Annotated[Path | None, typer.Option(help="Restore the whole cluster, into this empty data directory.")] = None,
     volume: Annotated[
         str, typer.Option(help="Name or uuid of the volume.", show_default="that of SOURCE, or else of URL")
@@ -259,23 +273,23 @@ def restore(
     """Rebuild a lost cluster from its store, or restore one volume beside the live one. File data stays where it is."""
     from keelfs.admin.backup.source import LATEST, is_store
 
-    of_node = (access.certs, access.advertise_client, access.advertise_admin, access.advertise_peer)
-    wrong = {
+    node_options = (access.certs, access.advertise_client, access.advertise_admin, access.advertise_peer)
+    usage_errors = {
         "give either the URL of a new volume, or --data for the whole cluster": bool(url) == (data is not None),
         "--backup and --until exclude each other": until and backup != LATEST,
         "--volume and --backup restore one volume; give the URL of the new one": data and (volume or backup != LATEST),
-        "--group, --force, --name and --listen belong to --data": url and (group or force or at.name or at.client),
-        "--certs and --advertise-* belong to --data": url and any(of_node),
+        "--group, --force, --name and --listen require --data": url and (group or force or at.name or at.client),
+        "--certs and --advertise-* require --data": url and any(node_options),
         "--listen needs --name; for a single server, give --listen to `keelfs server` instead": at.client and not at.name,
-        "a cluster is restored from a store, such as s3://bucket; name that": data and not is_store(source),
+        "a cluster is restored from a store, such as s3://bucket; give the store as SOURCE": data and not is_store(source),
     }
-    if why := next((text for text, applies in wrong.items() if applies), ""):
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+    if message := next((text for text, applies in usage_errors.items() if applies), ""):
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     until_ns = time_ns(until) if until else 0
-    if url:  # there is no new node, so these are the command's own
-        own = {name: getattr(access, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
-        override({name: value for name, value in own.items() if value})
-    with _opened(source, at.admin, cluster, recovery_key) as (opened, _, uuid):
+    if url:  # no node is created, so the TLS options apply to the command's own connection
+        tls_settings = {name: getattr(access, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
+        override({name: value for name, value in tls_settings.items() if value})
+    with _open_archive(source, at.admin, cluster, recovery_key) as (opened, _, uuid):
         if data is not None:
             _restore_cluster(opened, data, at, access, group or 0, until_ns, force=force)
             return
@@ -286,12 +300,12 @@ def restore(
 
 
 def time_ns(text: str) -> int:
-    """The value of --until, in nanoseconds since the epoch. Raises ClientError."""
+    """Parse the value of --until into nanoseconds since the epoch. Raises ClientError."""
     try:
         when = datetime.fromisoformat(text.removesuffix("UTC").strip())
     except ValueError:
         raise ClientError(
-            f"--until {text!r} is no time; write it like '2026-12-30 17:45:00'", exit_code=ExitCode.USAGE
+            f"--until {text!r} is not a valid time; write it like '2026-12-30 17:45:00'", exit_code=ExitCode.USAGE
         ) from None
     return max(round(when.replace(tzinfo=when.tzinfo or UTC).timestamp() * 1e6) * 1000, 1)
 
@@ -299,45 +313,45 @@ def time_ns(text: str) -> int:
 def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> None:
     from keelfs.admin.backup import volume_restore
     from keelfs.admin.backup.source import chosen, why_outdated
-    from keelfs.cli.commands.loaded_data import tell_detached, warn_of_old_access
+    from keelfs.cli.commands.loaded_data import report_detached, warn_of_old_access
 
-    name, found = VolumeUrl.parse(url).volume, chosen(source, volume, backup)
-    if why := why_outdated(source.archive):
-        say(f"warning: {why}")
-    with asked(url, admin_at) as client:
-        done = volume_restore.restore(source, found, until_ns, client, name, byte_progress)
-    when, what = time_text(done.wall_ns)[:19], f"{done.loaded.nodes} files and directories"
-    say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC: {what}, no snapshots")
-    if done.is_filtered:
+    name, selected_backup = VolumeUrl.parse(url).volume, chosen(source, volume, backup)
+    if reason := why_outdated(source.archive):
+        say(f"warning: {reason}")
+    with cluster_client(url, admin_at) as client:
+        outcome = volume_restore.restore(source, selected_backup, until_ns, client, name, byte_progress)
+    timestamp, contents = time_text(outcome.wall_ns)[:19], f"{outcome.loaded.nodes} files and directories"
+    say(f"volume {name} is a copy of {selected_backup.about.volume} as of {timestamp} UTC: {contents}, no snapshots")
+    if outcome.is_filtered:
         say("an earlier backup has no trash, and no directories that were marked with `chattr +d`")
-    for line in done.loaded.warnings:
+    for line in outcome.loaded.warnings:
         say(f"warning: {line}")
-    tell_detached(done.loaded.detached)
+    report_detached(outcome.loaded.detached)
     warn_of_old_access()
     say(f"mount it with: {command('mount', url)} MOUNTPOINT")
 
 
 def _restore_cluster(
-    source: OpenedArchive, data: Path, at: NodeAddresses, access: NodeAccess, group: int, until_ns: int, *, force: bool
+    source: OpenedArchive, data: Path, addresses: NodeAddresses, access: NodeAccess, group: int, until_ns: int, *, force: bool
 ) -> None:
     from keelfs.admin.backup import cluster_restore
     from keelfs.admin.node import node_directory, node_settings
 
-    node = settings_given(at, access) if at.name or at.client else node_settings.read(data)
-    if node is None and (at != NO_NODE or access != NodeAccess()):
+    node = settings_given(addresses, access) if addresses.name or addresses.client else node_settings.read(data)
+    if node is None and (addresses != NO_NODE or access != NodeAccess()):
         raise ClientError("a node of a cluster needs --name and --listen", exit_code=ExitCode.USAGE)
-    done = cluster_restore.restore(
+    outcome = cluster_restore.restore(
         source, cluster_restore.ClusterRestoreOptions(data, node, group, until_ns, force), byte_progress
     )
-    what = f"Raft group {group}" if group else "the cluster"
-    say(f"{what} is restored in {data}, with {counted(done.volumes, 'volume', 'volumes')}")
-    for text in done.summary():
+    subject = f"Raft group {group}" if group else "the cluster"
+    say(f"{subject} is restored in {data}, with {counted(outcome.volumes, 'volume', 'volumes')}")
+    for text in outcome.summary():
         say(text)
-    more = "; then add the other nodes with `keelfs cluster add`" if node is not None and not group else ""
-    say(f"start it with: {node_directory.how_to_start(data)}{more}")
-    for text in done.problems:
+    next_step = "; then add the other nodes with `keelfs cluster add`" if node is not None and not group else ""
+    say(f"start it with: {node_directory.how_to_start(data)}{next_step}")
+    for text in outcome.problems:
         fail(text)
-    if done.problems:
+    if outcome.problems:
         raise typer.Exit(ExitCode.PARTIAL)
 
 
@@ -352,57 +366,63 @@ def delete(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Delete an earlier backup of a volume, or all backups of a cluster that is gone. This frees what only they keep."""
+    """Delete an earlier backup of a volume, or all backups of a cluster that is gone. This frees data that only they need."""
     from keelfs.admin.backup import removal
     from keelfs.admin.backup.source import LATEST, chosen, is_store, require_choice
 
     if is_store(source) and not cluster and not name:
         require_choice(source, recovery_key)
     if bool(cluster) == bool(name) or is_store(source) != bool(cluster) or name == LATEST:
-        why = "give a volume and one of its earlier backups, or else a store and --cluster"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = "give a volume and one of its earlier backups, or else a store and --cluster"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     if name.startswith(_SNAPSHOT_PREFIX):
         _delete_by_snapshot(source, volume or volume_of(source).volume, name, admin_at, yes=yes)
         return
-    with _opened(source, admin_at, cluster, recovery_key) as (opened, client, uuid):
+    with _open_archive(source, admin_at, cluster, recovery_key) as (opened, client, uuid):
         if client is None:
-            if doubt := removal.require_unused(opened.archive):
-                say(f"warning: {doubt}")
+            if warning := removal.require_unused(opened.archive):
+                say(f"warning: {warning}")
             if not yes:
-                since = (
-                    f"Since they were written, {ending}." if (ending := opened.archive.ending()) else "No restore works then."
+                detail = (
+                    f"Since they were written, {ending}."
+                    if (ending := opened.archive.ending())
+                    else "It cannot be restored afterwards."
                 )
-                confirm(f"Delete all backups of cluster {cluster} in {source}? {since}")
+                confirm(f"Delete all backups of cluster {cluster} in {source}? {detail}")
             for text in removal.remove(opened.archive):
                 say(text)
             say(f"deleted the backups of cluster {cluster}")
             return
         if not (volume or uuid):
             raise ClientError("name the volume, in SOURCE or with --volume", exit_code=ExitCode.USAGE)
-        found = chosen(opened, volume or uuid, name).about
+        backup = chosen(opened, volume or uuid, name).about
         if not yes:
-            confirm(f"Delete backup {name} of volume {found.volume}?")
-        freed = _freed_text(client, found.volume, name)
-        if not client.delete_backup(found):
-            freed = "this frees no file data by itself; run `keelfs gc URL --delete` for what only it kept"
-    say(f"deleted backup {name} of volume {found.volume}; {freed}")
+            confirm(f"Delete backup {name} of volume {backup.volume}?")
+        freed = _freed_text(client, backup.volume, name)
+        if not client.delete_backup(backup):
+            freed = (
+                "this frees no file data by itself; run `keelfs gc URL --delete` to free the data that only this backup needed"
+            )
+    say(f"deleted backup {name} of volume {backup.volume}; {freed}")
 
 
 def _freed_text(client: AdminClient, volume: str, name: str) -> str:
-    """Say what deleting a backup will free."""
+    """Return a description of the space that deleting a backup will free."""
     from keelfs.cli.commands.snapshot import freed_text
     from keelfs.dashboard.snapshots import AdminDirectory
 
     details = None
     with contextlib.suppress(ClientError):  # the backup may have outlived its snapshot or its volume
-        details = AdminDirectory(client, volume, b"/").run(lambda at: at.details(os.fsencode(_SNAPSHOT_PREFIX + name)))
+        details = AdminDirectory(client, volume, b"/").run(
+            lambda directory: directory.details(os.fsencode(_SNAPSHOT_PREFIX + name))
+        )
     return freed_text(details)
 
 
 def _delete_by_snapshot(source: str, volume: str, snapshot: str, admin_at: str, *, yes: bool) -> None:
-    """Delete a backup by the name of its snapshot. After the backups were moved or turned off, nothing else lists it."""
+    """Delete a backup by its snapshot's name, the only name that is listed after backups were moved or turned off."""
     name = snapshot.removeprefix(_SNAPSHOT_PREFIX)
-    with asked(source, admin_at) as client:
+    with cluster_client(source, admin_at) as client:
         uuid = VolumeSettings.parse(client.volume(volume).settings_json).uuid
         if not yes:
             confirm(f"Delete backup {name} of volume {volume}?")

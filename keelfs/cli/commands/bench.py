@@ -1,7 +1,8 @@
-"""`keelfs client bench`: how fast a directory is, by plain system calls on it, so that any file system can be compared.
+"""`keelfs client bench`: measures a directory's performance with plain system calls, so it works on any file system.
 
-Every figure is taken by the wall clock around the calls; writes end with fsync. The kernel's caches are not dropped: a read
-after a write is what a program that just wrote would see. (Comparisons with cold caches and peers are in bench/.)
+All figures are wall-clock times, and the write of the large file ends with fsync. The kernel's caches are not dropped, so reads
+perform as they would for a program that has just written the data. bench/ has comparisons with cold caches and other file
+systems.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.quantity import parse_large_size, parse_size
 from keelfs.base.terminal import progress
 
-_PIECE: Final = 1 << 20
+_IO_BYTES: Final = 1 << 20
 
 
 class BenchPlan(NamedTuple):
@@ -35,7 +36,7 @@ class BenchPlan(NamedTuple):
 
     @property
     def steps(self) -> int:
-        """How often `measure` calls `advance`."""
+        """The number of times that `measure` calls `advance`."""
         return 2 + len(_PHASES)
 
 
@@ -47,7 +48,7 @@ class Measurement(NamedTuple):
 
 
 def measure(plan: BenchPlan, advance: Callable[[], None]) -> list[Measurement]:
-    """Run everything in a folder of its own, which is removed afterwards. Raises ClientError."""
+    """Run all phases in a temporary directory, and call `advance` after each. Raises ClientError."""
     with failing_as(f"cannot write in {plan.directory}"):
         folder = Path(tempfile.mkdtemp(prefix="keelfs-bench-", dir=plan.directory))
     try:
@@ -55,8 +56,8 @@ def measure(plan: BenchPlan, advance: Callable[[], None]) -> list[Measurement]:
         for step in (_write_big, _read_big):
             rows.append(step(folder / "big", plan))
             advance()
-        for what, call in _PHASES:
-            rows.append(_small(what, call, folder, plan))
+        for label, call in _PHASES:
+            rows.append(_measure_small_files(label, call, folder, plan))
             advance()
         return rows
     except OSError as error:
@@ -66,19 +67,19 @@ def measure(plan: BenchPlan, advance: Callable[[], None]) -> list[Measurement]:
 
 
 def _write_big(path: Path, plan: BenchPlan) -> Measurement:
-    piece = os.urandom(_PIECE)
+    piece = os.urandom(_IO_BYTES)
     started = time.perf_counter()
     with open(path, "wb", buffering=0) as file:
-        times = [_timed(file.write, piece) for _ in range(max(1, plan.big_bytes // _PIECE))]
+        times = [_timed(file.write, piece) for _ in range(max(1, plan.big_bytes // _IO_BYTES))]
         os.fsync(file.fileno())
-    return _measured("big file: write + fsync", "MiB/s", times, started)
+    return _summarize("big file: write + fsync", "MiB/s", times, started)
 
 
 def _read_big(path: Path, plan: BenchPlan) -> Measurement:
     started = time.perf_counter()
     with open(path, "rb") as file:  # buffered, so that no read is short
-        times = [_timed(file.read, _PIECE) for _ in range(max(1, plan.big_bytes // _PIECE))]
-    return _measured("big file: read", "MiB/s", times, started)
+        times = [_timed(file.read, _IO_BYTES) for _ in range(max(1, plan.big_bytes // _IO_BYTES))]
+    return _summarize("big file: read", "MiB/s", times, started)
 
 
 def _timed(call: Callable[..., object], *arguments: object) -> float:
@@ -87,9 +88,9 @@ def _timed(call: Callable[..., object], *arguments: object) -> float:
     return time.perf_counter() - before
 
 
-def _measured(what: str, unit: str, times: list[float], started: float) -> Measurement:
-    """The rate of the calls since `started`. Each has moved one MiB, or is one operation."""
-    return Measurement(what, len(times) / (time.perf_counter() - started), unit, statistics.median(times) * 1000)
+def _summarize(label: str, unit: str, times: list[float], started: float) -> Measurement:
+    """Return the rate since `started` and the median latency. Each of `times` stands for one MiB or one operation."""
+    return Measurement(label, len(times) / (time.perf_counter() - started), unit, statistics.median(times) * 1000)
 
 
 def _create(path: Path, size: int) -> None:
@@ -123,16 +124,16 @@ _PHASES: Final = (
 )
 
 
-def _small(what: str, call: Callable[[Path, int], None], folder: Path, plan: BenchPlan) -> Measurement:
+def _measure_small_files(label: str, call: Callable[[Path, int], None], folder: Path, plan: BenchPlan) -> Measurement:
     def work(thread: int) -> list[float]:
-        mine = folder / f"t{thread}"
-        mine.mkdir(exist_ok=True)
-        return [_timed(call, mine / f"{number}.dat", plan.small_bytes) for number in range(plan.files)]
+        thread_folder = folder / f"t{thread}"
+        thread_folder.mkdir(exist_ok=True)
+        return [_timed(call, thread_folder / f"{number}.dat", plan.small_bytes) for number in range(plan.files)]
 
     started = time.perf_counter()
     with ThreadPoolExecutor(plan.threads) as pool:
-        times = [t for one in pool.map(work, range(plan.threads)) for t in one]
-    return _measured(f"{what} ({plan.threads} threads)", "ops/s", times, started)
+        times = [duration for durations in pool.map(work, range(plan.threads)) for duration in durations]
+    return _summarize(f"{label} ({plan.threads} threads)", "ops/s", times, started)
 
 
 def bench(
@@ -153,5 +154,7 @@ def bench(
         emit_json([row._asdict() for row in rows])
     else:
         emit_table(
-            "", ("what", "value", "unit", "p50 ms"), ((r.what, f"{r.value:,.0f}", r.unit, f"{r.p50_ms:.2f}") for r in rows)
+            "",
+            ("what", "value", "unit", "p50 ms"),
+            ((row.what, f"{row.value:,.0f}", row.unit, f"{row.p50_ms:.2f}") for row in rows),
         )

@@ -26,7 +26,7 @@ def cache(
     buffer_size: Annotated[str, typer.Option(help="Memory for blocks in transit.", show_default="300MiB")] = "",
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
-    """Give this machine's disk to a cache group, without a mount. Ctrl-C ends it."""
+    """Contribute this machine's disk to a cache group, without a mount. Stop it with Ctrl-C."""
     defaults = settings()
     logs.configure()
 

@@ -34,9 +34,9 @@ def make(
     """Create a CA and the certificates of nodes and clients in one step."""
     from keelfs.tls.certificates import make_all
 
-    made = make_all(directory, _names(nodes), _names(",".join(host)), _names(clients), days=days)
-    for path in made:
-        _tell(path)
+    paths = make_all(directory, _names(nodes), _names(",".join(host)), _names(clients), days=days)
+    for path in paths:
+        _report_created(path)
 
 
 def init(
@@ -46,7 +46,7 @@ def init(
     """Create the CA of a cluster. Keep ca.key off the nodes: it can admit anyone to the cluster."""
     from keelfs.tls.certificates import make_ca
 
-    _tell(make_ca(directory, days=days))
+    _report_created(make_ca(directory, days=days))
 
 
 def node(
@@ -58,7 +58,7 @@ def node(
     """Create the certificate of a node. Copy it, its key and ca.crt to the node."""
     from keelfs.tls.certificates import make_node
 
-    _tell(make_node(directory, name, _names(",".join(host)), days=days))
+    _report_created(make_node(directory, name, _names(",".join(host)), days=days))
 
 
 def client(
@@ -69,7 +69,7 @@ def client(
     """Create a client certificate, for mounts and administration."""
     from keelfs.tls.certificates import make_client
 
-    _tell(make_client(directory, name, days=days))
+    _report_created(make_client(directory, name, days=days))
     if name != "admin":  # the first administrator
         say(f"it allows nothing until {name} has a grant: keelfs grant add {name} keel://HOST/VOLUME[/DIRECTORY]")
 
@@ -80,7 +80,7 @@ def renew(
     ],
     host: Annotated[
         list[str] | None,
-        typer.Option("--host", metavar="ADDR", help="A further host name or IP address of the node. May be repeated."),
+        typer.Option("--host", metavar="ADDR", help="An additional host name or IP address of the node. May be repeated."),
     ] = None,
     days: DaysOption = DAYS,
 ) -> None:
@@ -125,7 +125,7 @@ def drop_ca(directory: CaArgument) -> None:
 
     name = ca_rotation.drop_ca(directory)
     say(f"removed {name} from {directory / 'ca.crt'}" if name else f"{directory / 'ca.crt'} holds no CA that was replaced")
-    say("next: copy ca.crt to every node, mirror and client; the nodes then end all connections of the old CA")
+    say("next: copy ca.crt to every node, mirror and client; the nodes then close all connections that use the old CA")
 
 
 def show(
@@ -135,17 +135,24 @@ def show(
     """Show the names and expiry dates of certificates."""
     from keelfs.tls.certificates import describe_all
 
-    found = describe_all(path)
+    certificates = describe_all(path)
     now = time.time()
     if as_json:
-        emit_json([_facts(one, now) for one in found])
+        emit_json([_as_json(certificate, now) for certificate in certificates])
         return
     emit_table(
         "",
         ("file", "for", "name", "addresses", "valid until", ""),
         (
-            (Path(c.path).name, c.kind, c.name, ", ".join(c.hosts), f"{c.not_after:%Y-%m-%d %H:%M} UTC", _verdict(c, now))
-            for c in found
+            (
+                Path(cert.path).name,
+                cert.kind,
+                cert.name,
+                ", ".join(cert.hosts),
+                f"{cert.not_after:%Y-%m-%d %H:%M} UTC",
+                _validity_text(cert, now),
+            )
+            for cert in certificates
         ),
     )
 
@@ -154,29 +161,29 @@ def _names(text: str) -> list[str]:
     return [name for name in (part.strip() for part in text.split(",")) if name]
 
 
-def _tell(path: Path) -> None:
+def _report_created(path: Path) -> None:
     say(f"made {path} and {path.with_suffix('.key').name}")
 
 
-def _facts(one: Description, now: float) -> dict[str, Any]:
+def _as_json(certificate: Description, now: float) -> dict[str, Any]:
     """A certificate as JSON (schema in docs/reference/json.md)."""
     return {
-        "path": one.path,
-        "kind": one.kind,
-        "name": one.name,
-        "hosts": list(one.hosts),
-        "serial": one.serial,
-        "issuer": one.issuer,
-        "not_before_ns": int(one.not_before.timestamp()) * 10**9,
-        "not_after_ns": int(one.not_after.timestamp()) * 10**9,
-        "valid": _verdict(one, now) not in ("expired", "not valid yet"),
+        "path": certificate.path,
+        "kind": certificate.kind,
+        "name": certificate.name,
+        "hosts": list(certificate.hosts),
+        "serial": certificate.serial,
+        "issuer": certificate.issuer,
+        "not_before_ns": int(certificate.not_before.timestamp()) * 10**9,
+        "not_after_ns": int(certificate.not_after.timestamp()) * 10**9,
+        "valid": _validity_text(certificate, now) not in ("expired", "not valid yet"),
     }
 
 
-def _verdict(one: Description, now: float) -> str:
-    left = one.not_after.timestamp() - now
-    if left < 0:
+def _validity_text(certificate: Description, now: float) -> str:
+    remaining_s = certificate.not_after.timestamp() - now
+    if remaining_s < 0:
         return "expired"
-    if one.not_before.timestamp() > now:
+    if certificate.not_before.timestamp() > now:
         return "not valid yet"
-    return f"{left / 86400:.0f} days left"
+    return f"{remaining_s / 86400:.0f} days left"

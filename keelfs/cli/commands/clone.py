@@ -14,9 +14,9 @@ from keelfs.base.terminal import progress
 from keelfs.base.wording import counted
 
 
-def describe(source: str, target: str, made: cloning.Cloned, seconds: float) -> dict[str, Any]:
+def describe(source: str, target: str, cloned: cloning.Cloned, seconds: float) -> dict[str, Any]:
     """A clone as JSON (schema in docs/reference/json.md)."""
-    return {"source": source, "target": target, "ino": made.ino, "inodes": made.inodes, "seconds": round(seconds, 3)}
+    return {"source": source, "target": target, "ino": cloned.ino, "inodes": cloned.inodes, "seconds": round(seconds, 3)}
 
 
 def clone(
@@ -24,22 +24,22 @@ def clone(
     target: Annotated[str, typer.Argument(metavar="DST", help="The clone: a path in the same volume that does not exist.")],
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
-    """Copy a file or a tree without copying its data. The copy is the source at one moment."""
-    origin, place = cloning.existing(source), cloning.to_be(target)
-    cloning.require_one_volume(origin, place)
+    """Copy a file or a tree without copying its data. The clone is a point-in-time copy."""
+    origin, destination = cloning.existing(source), cloning.to_be(target)
+    cloning.require_one_volume(origin, destination)
     started = time.monotonic()
 
     async def run() -> cloning.Cloned:
         with progress(f"cloning {source}", None) as update:
-            made = await cloning.clone(origin, place, lambda done, total: update(completed=done, total=total))
-        await cloning.wait_until_seen(place, made.ino)
-        return made
+            cloned = await cloning.clone(origin, destination, lambda completed, total: update(completed=completed, total=total))
+        await cloning.wait_until_seen(destination, cloned.ino)
+        return cloned
 
-    made = asyncio.run(run())
+    cloned = asyncio.run(run())
     if as_json:
-        emit_json(describe(source, target, made, time.monotonic() - started))
+        emit_json(describe(source, target, cloned, time.monotonic() - started))
     else:
-        what = counted(made.inodes, "inode", "inodes")
-        say(f"{source} is cloned to {target} ({what})")
-    for line in made.warnings:
+        inodes_text = counted(cloned.inodes, "inode", "inodes")
+        say(f"{source} is cloned to {target} ({inodes_text})")
+    for line in cloned.warnings:
         say(f"warning: {line}")

@@ -46,9 +46,9 @@ def compact(
     """
     configure_logs("warning", settings().log_format)
     if reencrypt and copy_sources:
-        why = "--reencrypt and --copy-sources exclude each other; run one after the other"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
-    start = _start(target)
+        message = "--reencrypt and --copy-sources exclude each other; run one after the other"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
+    start = _starting_point(target)
     ReadyPipe(ready_fd).tell()
     report = _run(target, start, dry_run, reencrypt=reencrypt, copy_sources=copy_sources)
     if as_json:
@@ -86,13 +86,13 @@ def _show(report: CompactionReport, dry_run: bool, rewrites: bool) -> None:
         packs = counted(report.skipped_packs, "pack", "packs")
         fields.append(("skipped", f"{packs} also used by removed files or files outside this path, or changed meanwhile"))
     if report.other_class_bytes:
-        fate = "to the default storage class; a `move=` rule moves them back" if rewrites else "in other storage classes"
-        fields.append(("rewritten" if rewrites else "left", f"{size_text(report.other_class_bytes)} {fate}"))
+        detail = "to the default storage class; a `move=` rule moves them back" if rewrites else "in other storage classes"
+        fields.append(("rewritten" if rewrites else "left", f"{size_text(report.other_class_bytes)} {detail}"))
     emit_fields(fields)
     if report.has_trash and not rewrites and (report.skipped_packs or not gain.freed_bytes):
         say(f"files in the trash keep their space until they expire; to delete them now: {EMPTY_TRASH}")
-    for path, why in report.failures:
-        fail(f"{os.fsdecode(path)}: {why}")
+    for path, reason in report.failures:
+        fail(f"{os.fsdecode(path)}: {reason}")
 
 
 def describe(report: CompactionReport) -> dict[str, Any]:
@@ -104,11 +104,11 @@ def describe(report: CompactionReport) -> dict[str, Any]:
         "skipped_packs": report.skipped_packs,
         "other_class_bytes": report.other_class_bytes,
         "failed": report.failed,
-        "failures": [{"path": path, "why": why} for path, why in report.failures],
+        "failures": [{"path": path, "why": reason} for path, reason in report.failures],
     }
 
 
-def _start(target: str) -> Start:
+def _starting_point(target: str) -> Start:
     from keelfs.admin.volume.compaction import Start
 
     if target.startswith(SCHEME):

@@ -1,7 +1,7 @@
-"""`keelfs demo`: a cluster, an ACL, a quota and a mirror, and a tree that is compared with its original after a restart.
+"""`keelfs demo`: demonstrates a cluster, an ACL, a quota and a mirror, and verifies a copied tree after a restart.
 
-The tree is KeelFS's own sources when it runs from a checkout, else Python's standard library. Any difference ends the
-demonstration with an error. It reaches files through mounts, or through the Python API where it cannot mount.
+The tree is KeelFS's own source if it runs from a checkout, and otherwise Python's standard library. Any difference makes the
+demo fail. It accesses files through mounts, or through the Python API if it cannot mount.
 """
 
 from __future__ import annotations
@@ -79,11 +79,12 @@ def _demonstrate(directory: Path) -> None:
     if source.exists():
         raise ClientError(f"{directory} holds an earlier demonstration; remove it, or choose another directory")
     with step("copy a source tree, to compare with later"):
-        unpack(source_tree(), source)  # somebody may be working on the tree itself
+        unpack(source_tree(), source)  # a private copy, because the tree itself may be edited during the demo
     access = _choose_access(directory / "mnt")
     plan = local_plan.plan(directory / "cluster", 3)
     os.environ.update(plan.client_env)  # this machine's settings may name the certificates of a real cluster
-    settings.override({"recovery_dir": str(directory / "recovery")})  # not among the keys of real clusters
+    # Keep the demo's recovery key apart from those of real clusters.
+    settings.override({"recovery_dir": str(directory / "recovery")})
     with contextlib.chdir(directory), Supervisor(plan, None, say) as cluster:
         _heading("1. Run a cluster")
         cluster.start()
@@ -110,7 +111,7 @@ def _demonstrate(directory: Path) -> None:
 
 
 def _choose_access(mountpoint: Path) -> type[_Files]:
-    """Try to mount. If that fails, say why, and fall back on the Python API."""
+    """Try to mount. If that fails, print the reason, and fall back on the Python API."""
     mountpoint.mkdir(exist_ok=True)
     options = MountOptions(allow_other=False)
     check_mountpoint(mountpoint, options)  # a bad directory does not mean that this machine cannot mount
@@ -136,11 +137,11 @@ def _mirror_of(url: str) -> Iterator[str]:
 
 
 class _Files(Protocol):
-    """A way to reach a volume's files. The methods show what they do, and raise ClientError at an unexpected result."""
+    """Access to a volume's files. The methods print what they do, and raise ClientError on an unexpected result."""
 
     @staticmethod
     def connect(url: str, name: str, *, prefer_pyfuse3: bool = False) -> contextlib.AbstractContextManager[_Files]:
-        """Open the volume. `name` is that of the mountpoint, or of the variable."""
+        """Open the volume. `name` is the mountpoint, or the name of the variable in the printed Python calls."""
 
     def store_tree(self, source: Path) -> None:
         """Copy a local tree into the volume."""
@@ -163,7 +164,7 @@ class _Files(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _MountedFiles:
-    """Ordinary programs on a mount."""
+    """Accesses the files by running ordinary programs on a mount."""
 
     mountpoint: Path
 
@@ -212,7 +213,7 @@ class _MountedFiles:
 
 @dataclass(frozen=True, slots=True)
 class _ApiFiles:
-    """Calls of `keelfs.Volume`, which needs no privileges."""
+    """Accesses the files through `keelfs.Volume`, which needs no privileges."""
 
     volume: keelfs.Volume
     name: str
@@ -236,18 +237,19 @@ class _ApiFiles:
         compare(source, {str(path.relative_to("tree")): _digest(self.volume.read_bytes(path)) for path in paths})
 
     def show_acl(self, directory: str) -> None:
-        allowed, refused, *_ = (uid for uid in (1001, 1002, 1003) if uid != os.geteuid())  # the owner would prove nothing
+        # Skip the current user, who owns the directory and would have access without the ACL.
+        allowed_uid, refused_uid, *_ = (uid for uid in (1001, 1002, 1003) if uid != os.geteuid())
         self._call(self.volume.mkdir, directory)
-        self._call(self.volume.setacl, directory, f"user::rwx,user:{allowed}:rwx,group::---,other::---")
+        self._call(self.volume.setacl, directory, f"user::rwx,user:{allowed_uid}:rwx,group::---,other::---")
         self._call(self.volume.getacl, directory)
-        with self._as_user(allowed) as user:
+        with self._as_user(allowed_uid) as user:
             user.write(f"{directory}/allowed", "hello")
-        with self._as_user(refused) as user, _refused(errno.EACCES):
+        with self._as_user(refused_uid) as user, _expect_error(errno.EACCES):
             user.write(f"{directory}/refused", "hello")
 
     def exceed_quota(self, path: str, size_mib: int) -> None:
         say(f">>> {self.name}.write_bytes({path!r}, bytes({size_mib} * 2**20))")
-        with _refused(errno.EDQUOT):
+        with _expect_error(errno.EDQUOT):
             self.volume.write_bytes(path, bytes(size_mib * 2**20))
 
     def write(self, path: str, text: str) -> None:
@@ -275,8 +277,8 @@ class _ApiFiles:
 
 
 @contextlib.contextmanager
-def _refused(code: int) -> Iterator[None]:
-    """Show the error with which the body must fail. Raises ClientError if it succeeds."""
+def _expect_error(code: int) -> Iterator[None]:
+    """Expect the body to fail with the errno `code`, and print the error. Raises ClientError if the body succeeds."""
     try:
         yield
     except OSError as error:
@@ -297,12 +299,12 @@ def _run(line: str, refusal: str = "") -> None:
     words = shlex.split(line)
     if words[0] == "keelfs":
         words = [*PYTHON, "-m", *words]
-    english = {**os.environ, "LC_ALL": "C"}
-    done = subprocess.run(words, env=english, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
-    for shown in done.stdout.rstrip().splitlines():
-        say(f"  {shown}")
-    if bool(done.returncode) != bool(refusal) or refusal not in done.stdout:
-        raise ClientError(f"`{line}` had an unexpected result (exit code {done.returncode})")
+    environment = {**os.environ, "LC_ALL": "C"}
+    process = subprocess.run(words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    for output_line in process.stdout.rstrip().splitlines():
+        say(f"  {output_line}")
+    if bool(process.returncode) != bool(refusal) or refusal not in process.stdout:
+        raise ClientError(f"`{line}` had an unexpected result (exit code {process.returncode})")
 
 
 @contextlib.contextmanager
@@ -317,9 +319,9 @@ def _running(*arguments: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def step(what: str) -> Iterator[None]:
-    """Say what is done, and how long it took."""
-    out.print(f"• {what} ...", end="", markup=False)
+def step(description: str) -> Iterator[None]:
+    """Print a step's description, and its duration when it has finished."""
+    out.print(f"• {description} ...", end="", markup=False)
     started = time.perf_counter()
     yield
     out.print(f" done ({time.perf_counter() - started:.2f} s)")
@@ -332,7 +334,7 @@ def source_tree() -> Path:
 
 
 def unpack(source: Path, target: Path) -> None:
-    """Copy the tree with tar, as anybody would."""
+    """Copy a tree through a tar pipe."""
     target.mkdir(parents=True)
     excludes = [f"--exclude={name}" for name in sorted(_SKIP)]
     packing = subprocess.Popen(["tar", "-C", str(source), *excludes, "-cf", "-", "."], stdout=subprocess.PIPE)
@@ -346,13 +348,13 @@ def unpack(source: Path, target: Path) -> None:
 
 def checksums(tree: Path) -> dict[str, str]:
     """The digest of every regular file's bytes and of every symbolic link's target, by relative path."""
-    found = {}
+    digests = {}
     for folder, folders, files in os.walk(tree):
         folders[:] = sorted(name for name in folders if name not in _SKIP)
         for name in files:
             path = Path(folder) / name
-            found[str(path.relative_to(tree))] = _digest(_content(path))
-    return found
+            digests[str(path.relative_to(tree))] = _digest(_content(path))
+    return digests
 
 
 def _content(path: Path) -> bytes:
@@ -366,9 +368,9 @@ def _digest(content: bytes) -> str:
 def compare(source: Path, copy: dict[str, str]) -> None:
     """Compare a tree with the checksums of its copy, and raise ClientError at a difference."""
     original = checksums(source)
-    wrong = sorted(name for name in original.keys() | copy.keys() if original.get(name) != copy.get(name))
-    if wrong:
-        raise ClientError(f"{len(wrong)} files differ from the original: {', '.join(wrong[:5])}")
+    mismatches = sorted(name for name in original.keys() | copy.keys() if original.get(name) != copy.get(name))
+    if mismatches:
+        raise ClientError(f"{len(mismatches)} files differ from the original: {', '.join(mismatches[:5])}")
 
 
 def sqlite_rows(path: Path) -> None:
@@ -394,7 +396,7 @@ def sqlite_check(path: Path) -> None:
 
 
 def call(words: list[str], stdin: object = None) -> None:
-    """Run a program; its failure is ours."""
-    done = subprocess.run(words, stdin=stdin, capture_output=True, text=True, check=False)  # type: ignore[call-overload]
-    if done.returncode:
-        raise ClientError(f"{words[0]} failed with {done.returncode}: {done.stderr.strip()[-500:]}")
+    """Run a program. Raises ClientError if it fails."""
+    process = subprocess.run(words, stdin=stdin, capture_output=True, text=True, check=False)  # type: ignore[call-overload]
+    if process.returncode:
+        raise ClientError(f"{words[0]} failed with {process.returncode}: {process.stderr.strip()[-500:]}")

@@ -1,4 +1,4 @@
-"""`keelfs volume dump` and `keelfs volume load`: a volume's metadata as a file, and a volume from such a file."""
+"""`keelfs volume dump|load`: export a volume's metadata to a file, and create a volume from such a file."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin.dump import dump_file
-from keelfs.admin_client import asked
+from keelfs.admin_client import cluster_client
 from keelfs.base.console import command, emit_fields, emit_json, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.terminal import byte_progress
 from keelfs.base.wording import size_text, time_text
-from keelfs.cli.commands.loaded_data import require_data, tell_detached, warn_of_old_access
+from keelfs.cli.commands.loaded_data import report_detached, require_data, warn_of_old_access
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
@@ -40,7 +40,7 @@ def dump(
             "FILE is missing; write 'keelfs volume dump TARGET FILE', with - for stdout", exit_code=ExitCode.USAGE
         )
     url, path = volume_path(target)
-    with asked(str(url), admin_at, target) as client:
+    with cluster_client(str(url), admin_at, target) as client:
         pieces = client.dump(url.volume, path)
         if file == dump_file.STDIO:
             for piece in pieces:
@@ -59,13 +59,13 @@ def _show(file: str, verify: bool, as_json: bool) -> None:
     if as_json:
         emit_json(facts)
         return
-    shown: dict[str, tuple[str, Any]] = {
+    formatted: dict[str, tuple[str, Any]] = {
         "settings": ("store", facts["settings"].get("store", "")),
         "created_ns": ("created", time_text(facts["created_ns"])),
         "bytes": ("bytes", size_text(facts["bytes"])),
         "size": ("size", size_text(facts["size"])),
     }
-    emit_fields(shown.get(key, (key, value)) for key, value in facts.items())
+    emit_fields(formatted.get(key, (key, value)) for key, value in facts.items())
 
 
 def load(
@@ -86,21 +86,21 @@ def load(
     name = VolumeUrl.parse(url).volume
     size = os.path.getsize(file) if os.path.isfile(file) else 0
     with (
-        asked(url, admin_at) as client,
+        cluster_client(url, admin_at) as client,
         dump_file.opened(file) as source,
         byte_progress("loading", size) as advance,
     ):
         frames = dump_file.checked(source, file, lambda count: advance(count, size))
-        done = load_volume(client, frames, name, store, adopt=adopt, force=force)
+        loaded = load_volume(client, frames, name, store, adopt=adopt, force=force)
     if as_json:
-        emit_json(describe(done.volume))
+        emit_json(describe(loaded.volume))
     else:
         say(
-            f"volume {name} is ready, with {done.nodes} files and directories; "
+            f"volume {name} is ready, with {loaded.nodes} files and directories; "
             f"mount it with: {command('mount', url)} MOUNTPOINT"
         )
-    for line in done.warnings:
+    for line in loaded.warnings:
         say(f"warning: {line}")
-    tell_detached(done.detached)
+    report_detached(loaded.detached)
     warn_of_old_access()
     require_data(url, admin_at)

@@ -17,10 +17,10 @@ def evict(
     session: Annotated[int, typer.Argument(metavar="SESSION", min=1, max=2**64 - 1, help="A number from `keelfs status`.")],
     admin_at: AdminOption = "",
 ) -> None:
-    """Expire a mount's session now, so that nobody waits for its locks and leases."""
-    from keelfs.admin_client import asked  # slow to import
+    """Expire a mount's session now, so that other clients stop waiting for its locks and leases."""
+    from keelfs.admin_client import cluster_client  # slow to import
 
     url, _ = volume_path(target)
-    with asked(str(url), admin_at, target) as client:
+    with cluster_client(str(url), admin_at, target) as client:
         name = client.evict_session(url.volume, session)
     say(f"evicted session {session} of {plain(name)}")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keelfs.admin_client import AdminClient, admin, asked
+from keelfs.admin_client import AdminClient, admin, cluster_client
 from keelfs.base import grpc_engine
 from keelfs.base.console import emit_json, fail, fail_by_bug, say, show
 from keelfs.base.errors import ClientError
@@ -36,29 +36,29 @@ if TYPE_CHECKING:
 
 
 @contextlib.contextmanager
-def _codes() -> Iterator[None]:
+def _fsck_exit_codes() -> Iterator[None]:
     """Translate failures into the exit codes of fsck(8)."""
     try:
         yield
     except ClientError as error:
         fail(str(error))
-        usage = error.exit_code == ExitCode.USAGE
-        raise typer.Exit(int(FsckExitCode.USAGE if usage else FsckExitCode.OPERATIONAL)) from error
+        is_usage_error = error.exit_code == ExitCode.USAGE
+        raise typer.Exit(int(FsckExitCode.USAGE if is_usage_error else FsckExitCode.OPERATIONAL)) from error
     except typer.Exit:
         raise
-    except BrokenPipeError as closed:  # the reader has closed the pipe, so stdout must not be flushed again
+    except BrokenPipeError as broken_pipe:  # the reader has closed the pipe, so stdout must not be flushed again
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        raise typer.Exit(int(FsckExitCode.OPERATIONAL)) from closed
-    except Exception as error:  # 1 would say that something was repaired
+        raise typer.Exit(int(FsckExitCode.OPERATIONAL)) from broken_pipe
+    except Exception as error:  # the default exit code 1 would mean "repaired"
         fail_by_bug(error)
         raise typer.Exit(int(FsckExitCode.OPERATIONAL)) from error
-    except KeyboardInterrupt as stopped:
+    except KeyboardInterrupt as interrupt:
         say("cancelled; any repairs made so far are kept")
-        raise typer.Exit(int(FsckExitCode.CANCELLED)) from stopped
+        raise typer.Exit(int(FsckExitCode.CANCELLED)) from interrupt
 
 
 def volume_of(target: str) -> str:
-    """The volume in the target; "" for a whole cluster."""
+    """Return the name of the volume in `target`, or an empty string if it names a whole cluster."""
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target).volume if target[len(SCHEME) :].partition("/")[2] else ""
     mount = mount_of(located(target)) if is_path(target) else None
@@ -78,54 +78,57 @@ def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings
         with contextlib.closing(StoppedNode(directory)) as node:
             return run(node, options, byte_progress, say)
 
-    found, *others = [check(directory) for _, directory in sorted(group_directory.chosen(data, group).items())]
+    findings, *others = [check(directory) for _, directory in sorted(group_directory.chosen(data, group).items())]
     for other in others:
-        found.extend(other)
-    return found
+        findings.extend(other)
+    return findings
 
 
-def _check_cluster(target: str, admin_at: str, only: int | None, resume: Path | None, options: FsckOptions) -> Findings:
+def _check_cluster(target: str, admin_at: str, only_group: int | None, resume: Path | None, options: FsckOptions) -> Findings:
     """Check the volume's Raft group, or one group after the other."""
-    with asked(target, admin_at) as client:
+    with cluster_client(target, admin_at) as client:
         if options.volume and not target.startswith(SCHEME):
-            # For this call, a leader collects the mounts' journals. An fsync would use up a program's report of lost writes.
+            # This call makes the leader collect the mounts' journals. An fsync would flush them too, but could consume the
+            # error by which a program learns of lost writes.
             with contextlib.suppress(ClientError):  # the check must also run on a volume that is too damaged to describe
                 client.volume(options.volume)
-        if only is not None:
-            return _check_group(client.of_group(only), target, resume, options)
+        if only_group is not None:
+            return _check_group(client.of_group(only_group), target, resume, options)
         groups = client.each_group()
         if len(groups) == 1:
             return _check_group(client, target, resume, options)
         if options.volume:
-            found = _check_group(client.of_volume(options.volume), target, resume, options)
-            found.remarks.append("only the volume's Raft group was checked; without a volume, fsck checks all groups")
-            return found
-        before = {one.name: one.moves for one in client.volumes()}
-        found, *others = [
+            findings = _check_group(client.of_volume(options.volume), target, resume, options)
+            findings.remarks.append("only the volume's Raft group was checked; without a volume, fsck checks all groups")
+            return findings
+        moves_before = {volume.name: volume.moves for volume in client.volumes()}
+        findings, *others = [
             _check_group(group, target, resume and resume / f"group-{number}", options) for number, group in groups.items()
         ]
         for other in others:
-            found.extend(other)
-        moved = [one.name for one in client.volumes() if before.get(one.name, one.moves) != one.moves]
-        found.trouble += [f"volume {name!r} has moved to another Raft group meanwhile; check it again" for name in moved]
-        return found
+            findings.extend(other)
+        moved = [volume.name for volume in client.volumes() if moves_before.get(volume.name, volume.moves) != volume.moves]
+        findings.trouble += [f"volume {name!r} has moved to another Raft group meanwhile; check it again" for name in moved]
+        return findings
 
 
 def _check_group(client: AdminClient, target: str, resume: Path | None, options: FsckOptions) -> Findings:
     from keelfs.admin.fsck.run import run
     from keelfs.admin.fsck.source import LiveCluster
 
-    chosen = (
-        [json.loads(one.settings_json) for one in client.own_volumes() if options.volume in ("", one.name)] if resume else []
+    volume_settings = (
+        [json.loads(volume.settings_json) for volume in client.own_volumes() if options.volume in ("", volume.name)]
+        if resume
+        else []
     )
-    stores = [(one.get("uuid"), one.get("store")) for one in chosen]
+    stores = [(config.get("uuid"), config.get("store")) for config in volume_settings]
     task = "fsck", client.members().cluster_id, options.volume, stores, astuple(options.part), options.keys is None
     with saved_steps(resume, task, say) as steps:
         source = LiveCluster(client, partial(admin, target=target), steps)
-        found = run(source, replace(options, saved=steps), byte_progress, say)
-        if not found.trouble:  # otherwise the next run continues, for example when the store is back
+        findings = run(source, replace(options, saved=steps), byte_progress, say)
+        if not findings.trouble:  # after an error, keep the saved steps, so that the next run resumes
             steps.finish()
-    return found
+    return findings
 
 
 def fsck(
@@ -142,7 +145,7 @@ def fsck(
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --repair: make the changes.")] = False,
     processes: Annotated[
-        int, typer.Option("-j", "--jobs", min=0, help="How many processes work at once; 0 = one for each core, up to 8.")
+        int, typer.Option("-j", "--jobs", min=0, help="Number of worker processes; 0 = one for each core, up to 8.")
     ] = 0,
     resume: ResumeOption = None,
     group: GroupOption = None,
@@ -151,38 +154,41 @@ def fsck(
 ) -> None:
     """Check a volume, and repair it. It may be in use. Exit codes are those of fsck(8): 0 clean, 1 repaired, 4 errors
     left, 8 operational error, 16 usage, 32 cancelled."""
-    with _codes():
-        _require_sense(target, data, resume, deep, metadata_only, repair, yes)
+    with _fsck_exit_codes():
+        _validate_options(target, data, resume, deep, metadata_only, repair, yes)
         from keelfs.admin.fsck.run import FsckOptions
 
         grpc_engine.ignore_forks()
         keys = settings().key_source()
-        volume, workers = "" if data else volume_of(target), Processes(processes, count_progress)
+        volume = "" if data else volume_of(target)
+        workers = Processes(processes, count_progress)
         options = FsckOptions(volume, not metadata_only, deep, cache, repair, repair and yes, keys, workers, _part(part, deep))
-        found = _check_cluster(target, admin_at, group, resume, options) if data is None else _check_node(data, group, options)
+        findings = (
+            _check_cluster(target, admin_at, group, resume, options) if data is None else _check_node(data, group, options)
+        )
         if as_json:
-            emit_json(found.describe())
+            emit_json(findings.describe())
         else:
-            _show(found, options.volume, options.repair, options.execute)
-        raise typer.Exit(int(found.exit_code))
+            _show(findings, options.volume, options.repair, options.execute)
+        raise typer.Exit(int(findings.exit_code))
 
 
-def _require_sense(
+def _validate_options(
     target: str, data: Path | None, resume: Path | None, deep: bool, metadata_only: bool, repair: bool, yes: bool
 ) -> None:
-    why = ""
+    problem = ""
     if target and data is not None:
-        why = "name a TARGET or --data, not both"
+        problem = "name a TARGET or --data, not both"
     elif yes and not repair:
-        why = "--yes needs --repair"
+        problem = "--yes needs --repair"
     elif resume is not None and (yes or data is not None):
-        why = "--resume cannot be used with --yes or --data"
+        problem = "--resume cannot be used with --yes or --data"
     elif deep and metadata_only:
-        why = "--deep reads objects, and --metadata-only skips them; use one of the two"
+        problem = "--deep reads objects, and --metadata-only skips them; use one of the two"
     elif data is not None and not (data / "state").is_dir():
-        why = f"{data} is not the data directory of a node"
-    if why:
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        problem = f"{data} is not the data directory of a node"
+    if problem:
+        raise ClientError(problem, exit_code=ExitCode.USAGE)
 
 
 def _part(text: str, deep: bool) -> Part:
@@ -191,39 +197,40 @@ def _part(text: str, deep: bool) -> Part:
     return Part.parse(text) if text else WHOLE
 
 
-def _show(found: Findings, volume: str, repair: bool, executed: bool) -> None:
-    for one in found.found:
-        if len(one.paths) == 1:
-            show(f"{one.number}: {one.text} ({one.paths[0]})")
+def _show(findings: Findings, volume: str, repair: bool, executed: bool) -> None:
+    for finding in findings.found:
+        if len(finding.paths) == 1:
+            show(f"{finding.number}: {finding.text} ({finding.paths[0]})")
             continue
-        show(f"{one.number}: {one.text}")
-        for path in one.paths:
+        show(f"{finding.number}: {finding.text}")
+        for path in finding.paths:
             show(f"    {path}")
-    for number, count in sorted(found.counts.items()):
-        if count > (shown := sum(one.number == number for one in found.found)):
-            show(f"{number}: ... and {count - shown} more")
-    if found.losses:
+    for number, count in sorted(findings.counts.items()):
+        shown_count = sum(finding.number == number for finding in findings.found)
+        if count > shown_count:
+            show(f"{number}: ... and {count - shown_count} more")
+    if findings.losses:
         show("could not be saved:" if executed else "cannot be saved:")
-        for text in found.losses:
+        for text in findings.losses:
             show(f"  {text}")
-    for text in found.remarks:
+    for text in findings.remarks:
         show(text)
-    for text in found.trouble:
+    for text in findings.trouble:
         fail(text)
-    objects = f"{found.objects} objects ({size_text(found.object_bytes)})" + (f" in volume {volume}" if volume else "")
-    checked = f"index {found.index}: {found.inodes} inodes{' in all volumes' if volume else ''}, {objects}"
-    show(checked + (f", {size_text(found.read_bytes)} of them read" if found.read_bytes else ""))
-    if found.strays:
-        show(f"{found.strays} objects are in no file; `keelfs gc` finds those that are garbage")
-    show(_verdict(found, repair, executed))
+    objects = f"{findings.objects} objects ({size_text(findings.object_bytes)})" + (f" in volume {volume}" if volume else "")
+    summary = f"index {findings.index}: {findings.inodes} inodes{' in all volumes' if volume else ''}, {objects}"
+    show(summary + (f", {size_text(findings.read_bytes)} of them read" if findings.read_bytes else ""))
+    if findings.strays:
+        show(f"{findings.strays} objects belong to no file; `keelfs gc` finds those that are garbage")
+    show(_verdict(findings, repair, executed))
 
 
-def _verdict(found: Findings, repair: bool, executed: bool) -> str:
-    errors, left = found.counts.total(), found.left.total()
+def _verdict(findings: Findings, repair: bool, executed: bool) -> str:
+    errors, remaining = findings.counts.total(), findings.left.total()
     if not errors:
-        return "not everything could be checked" if found.trouble else "clean"
+        return "not everything could be checked" if findings.trouble else "clean"
     if executed:
-        return f"{errors} errors, {found.repaired} changes made, {left} errors left"
+        return f"{errors} errors, {findings.repaired} changes made, {remaining} errors left"
     if repair:
-        return f"{errors} errors; a repair would make {found.planned} changes. Nothing was changed; add --yes to repair"
+        return f"{errors} errors; a repair would make {findings.planned} changes. Nothing was changed; add --yes to repair"
     return f"{errors} errors; --repair shows what a repair would change"

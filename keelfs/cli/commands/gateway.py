@@ -56,7 +56,7 @@ def _serve(protocol: str, url: str, listen: str, options: GatewayOptions) -> Non
     import uvloop
 
     from keelfs.gateway.running import GatewayConfig, run
-    from keelfs.web_server import on_port
+    from keelfs.web_server import listen_on
 
     configure_logs(settings().log_level, settings().log_format)
     host, port = _address(listen, options)
@@ -66,7 +66,7 @@ def _serve(protocol: str, url: str, listen: str, options: GatewayOptions) -> Non
         from keelfs.metrics.endpoint import serving_in_client
 
         config = replace(config, exporter=partial(serving_in_client, options.metrics, GATEWAY))
-    with on_port(host, port) as listening:
+    with listen_on(host, port) as listening:
 
         def ready() -> None:
             origin = f"{'https' if options.https_cert else 'http'}://{Address(host, listening.getsockname()[1])}"
@@ -85,6 +85,6 @@ def _address(listen: str, options: GatewayOptions) -> tuple[str, int]:
     if (options.https_cert is None) != (options.https_key is None):
         raise ClientError("--https-cert and --https-key belong together: give both", exit_code=ExitCode.USAGE)
     if not is_loopback(host) and options.https_cert is None and not options.plain_http:
-        why = f"other machines can reach --listen {listen}, and could read and repeat requests"
-        raise ClientError(f"{why}; give --https-cert and --https-key, or --plain-http", exit_code=ExitCode.USAGE)
+        risk = f"other machines can reach --listen {listen}, and could read and replay requests"
+        raise ClientError(f"{risk}; give --https-cert and --https-key, or --plain-http", exit_code=ExitCode.USAGE)
     return host, port

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.admin_client import asked
+from keelfs.admin_client import cluster_client
 from keelfs.base import grpc_engine
 from keelfs.base.console import emit_fields, emit_json, emit_table, fail, say
 from keelfs.base.errors import ClientError
@@ -51,9 +51,10 @@ def gc(
         bool,
         typer.Option("--delete", help="Delete leaked objects. Exit code 3: space is still not free."),
     ] = False,
-    older_than: Annotated[str, typer.Option(help="Ignore objects that are younger.")] = "1h",
+    older_than: Annotated[str, typer.Option(help="Ignore objects that are younger than this.")] = "1h",
     processes: Annotated[
-        int, typer.Option("-j", "--jobs", min=0, help="How many processes list at once; 0 = one for each core, up to 8.")
+        int,
+        typer.Option("-j", "--jobs", min=0, help="Number of processes that list the store; 0 = one for each core, up to 8."),
     ] = 0,
     resume: ResumeOption = None,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
@@ -70,35 +71,40 @@ def gc(
     grpc_engine.ignore_forks()
     older_than_s = parse_long_duration(older_than)
     url = volume_of(target)
-    with asked(str(url), admin_at, target) as client, ExitStack() as stack:
+    with cluster_client(str(url), admin_at, target) as client, ExitStack() as stack:
         volume = client.volume(url.volume)
         if volume.destroyed:
             raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")
 
-        def metadata(origin: int) -> Needed:
-            found = needed(_shown(client.slices_in_use(volume.name)))
-            # Afterwards, so that a backup which has lost its snapshot meanwhile counts here.
-            return found._replace(origin=origin, kept_below=client.kept_for_backups(volume.name))
+        def read_needed(origin: int) -> Needed:
+            in_use = needed(_with_progress(client.slices_in_use(volume.name)))
+            # Ask about backups after reading the slices, so that a backup that has lost its snapshot meanwhile is covered.
+            return in_use._replace(origin=origin, kept_below=client.kept_for_backups(volume.name))
 
         objects = VolumeSettings.parse(volume.settings_json).objects(volume.name)
         # A volume that is being loaded does not have all its slices yet.
-        adopted = {number: one.prefix for number, one in objects.origins.items() if one.owned and not volume.loading}
-        prefixes, store_url = {0: objects.prefix} | adopted, json.loads(volume.settings_json)["store"]
-        findings, removed, workers = {}, garbage.ObjectCount(), Processes(processes, count_progress)
+        adopted = {number: source.prefix for number, source in objects.origins.items() if source.owned and not volume.loading}
+        prefixes = {0: objects.prefix} | adopted
+        store_url = json.loads(volume.settings_json)["store"]
+        findings = {}
+        removed = garbage.ObjectCount()
+        workers = Processes(processes, count_progress)
         task = "gc", objects.uuid, store_url, prefixes, older_than_s
         steps = stack.enter_context(saved_steps(resume, task, say))
         for origin, prefix in prefixes.items():
-            kept, before_s = metadata(origin), min(time.time(), client.now_s()) - older_than_s
+            needed_slices = read_needed(origin)
+            cutoff_s = min(time.time(), client.now_s()) - older_than_s
             leaked = stack.enter_context(tempfile.TemporaryFile("w+"))
-            findings[origin] = find(store_url, prefix, kept, before_s, workers, leaked, steps)
+            findings[origin] = find(store_url, prefix, needed_slices, cutoff_s, workers, leaked, steps)
         report, unfreed = garbage.joined([*findings.values()]), list[str]()
         if delete:
             with store_errors(*FAILED), closing(open_store(store_url)) as store:
-                take_ownership(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
-                for origin, found in findings.items():
-                    if found.leaked:
-                        gone = _remove(store, prefixes[origin], found, partial(metadata, origin))
-                        removed = garbage.ObjectCount(removed.objects + gone.objects, removed.bytes + gone.bytes)
+                # Only the owner may delete: this cluster's metadata does not show which objects another owner needs.
+                take_ownership(client, volume, store)
+                for origin, origin_report in findings.items():
+                    if origin_report.leaked:
+                        deleted = _remove(store, prefixes[origin], origin_report, partial(read_needed, origin))
+                        removed = garbage.ObjectCount(removed.objects + deleted.objects, removed.bytes + deleted.bytes)
                 unfreed = _why_unfreed(client, volume, store, report)
         steps.finish()
     facts = describe(volume.name, report, removed)
@@ -113,39 +119,42 @@ def gc(
 
 
 def _why_unfreed(client: AdminClient, volume: Volume, store: ObjectStore, report: GarbageReport) -> list[str]:
-    """Say which deletions are held back, and what fills the store if it is still full."""
+    """Return messages that explain which deletions are held back, and what fills the store if it is still full."""
     from keelfs.admin.node.protection import held_deletions
     from keelfs.admin.stores.garbage import why_still_full
 
-    kept = client.kept_data(volume.name)
-    return [*map(str, map(held_deletions, kept.held)), *why_still_full(client, volume, store, report, kept.snapshot_bytes)]
+    retained = client.kept_data(volume.name)
+    return [
+        *map(str, map(held_deletions, retained.held)),
+        *why_still_full(client, volume, store, report, retained.snapshot_bytes),
+    ]
 
 
-def _shown(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
-    """Pass the pieces on, and show the progress in inode numbers, which may have gaps."""
+def _with_progress(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
+    """Yield the pieces, and show a progress bar. It counts inode numbers, which may have gaps."""
     with progress("reading the metadata") as update:
         for piece in pieces:
             update(completed=piece.ino, total=piece.next_ino)
             yield piece
 
 
-def _remove(store: ObjectStore, volume: str, found: GarbageReport, metadata: Callable[[], Needed]) -> ObjectCount:
+def _remove(store: ObjectStore, volume: str, report: GarbageReport, read_needed: Callable[[], Needed]) -> ObjectCount:
     from keelfs.objects import garbage
 
     removed = garbage.ObjectCount()
-    with progress("removing", len(found.leaked)) as update:
-        for removed in garbage.remove(store, volume, found.leaked, metadata):
+    with progress("removing", len(report.leaked)) as update:
+        for removed in garbage.remove(store, volume, report.leaked, read_needed):
             update(completed=removed.objects)
     return removed
 
 
-def describe(volume: str, found: GarbageReport, removed: ObjectCount) -> dict[str, Any]:
+def describe(volume: str, report: GarbageReport, removed: ObjectCount) -> dict[str, Any]:
     """The result as JSON (schema in docs/reference/json.md)."""
     return {
         "volume": volume,
-        **{kind.value: count._asdict() for kind, count in found.counts.items()},
+        **{kind.value: count._asdict() for kind, count in report.counts.items()},
         "removed": removed._asdict(),
-        "unknown_names": found.unknown,
+        "unknown_names": report.unknown,
     }
 
 

@@ -1,4 +1,4 @@
-"""`keelfs grant add|list|show|revoke`: who may do what (docs/concepts/grants.md)."""
+"""`keelfs grant add|list|show|revoke`: access rights (docs/concepts/grants.md)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin.node import all_groups, revoking
-from keelfs.admin_client import AdminClient, asked
+from keelfs.admin_client import AdminClient, cluster_client
 from keelfs.base.console import emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -49,61 +49,61 @@ def add(
     *,
     terms: Group[TermOptions],
     quotas: Annotated[bool, typer.Option("--quotas", help="May set quotas and policies below its directory.")] = False,
-    sessions: Annotated[int, typer.Option(min=0, help="Most sessions at a time; 0 = the server's default.")] = 0,
+    sessions: Annotated[int, typer.Option(min=0, help="Maximum concurrent sessions; 0 = the server's default.")] = 0,
     expires: Annotated[str, typer.Option(help="A duration such as 30d, or a date such as 2030-01-31 (UTC).")] = "",
     all_volumes: AllVolumesOption = False,
-    replace: Annotated[bool, typer.Option("--replace", help="Drop the options of the old grant that are not given.")] = False,
+    replace: Annotated[bool, typer.Option("--replace", help="Drop the old grant's options unless they are repeated.")] = False,
     cross: CrossOption = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Give a name a role, or the right to mount a directory. This replaces its grant for the same role and directory."""
-    volume, path = _place(target, role, all_volumes)
+    """Grant a client a role, or the right to mount a directory. This replaces its grant for the same role and directory."""
+    volume, path = _volume_and_path(target, role, all_volumes)
     expires_s = expiry(expires, time.time()) if expires else 0
     grant = terms.applied_to(Grant(name, role, volume, path, quotas=quotas, sessions=sessions, expires_s=expires_s))
-    with asked(target, admin_at) as client:
+    with cluster_client(target, admin_at) as client:
         attached = junction.below(client, volume, path, cross=cross) if volume not in ("", ALL_VOLUMES) else []
-        derived = [dataclasses.replace(grant, volume=one.volume, path=b"") for one in attached if cross]
+        derived = [dataclasses.replace(grant, volume=attachment.volume, path=b"") for attachment in attached if cross]
         if not replace:
-            held = [*map(grants.decode, client.grants(name).grants_json)]
-            for one in (grant, *derived):
-                require_nothing_lost(held, one, is_attached=one is not grant)
-        calls = [partial(client.add_grant, grants.encode(one)) for one in (grant, *derived)]
+            existing = [*map(grants.decode, client.grants(name).grants_json)]
+            for new_grant in (grant, *derived):
+                require_nothing_lost(existing, new_grant, is_attached=new_grant is not grant)
+        calls = [partial(client.add_grant, grants.encode(new_grant)) for new_grant in (grant, *derived)]
         reply, *others = (revoking.despite_full_disks(client, call) for call in calls)
-        if any(one.replaced for one in (reply, *others)):  # the new terms may be narrower
+        if any(response.replaced for response in (reply, *others)):  # the new terms may be narrower
             revoking.warn_unless_copied(client, "the change of the grant")
     if as_json:
         emit_json(describe(grant) | {"replaced": reply.replaced} | ({"derived": [*map(describe, derived)]} if cross else {}))
     else:
         say("replaced the grant" if reply.replaced else "added the grant")
         _show([grant, *derived])
-    junction.say_stops("the grant", [] if cross else attached)
-    for warning in dict.fromkeys(warning for one in (reply, *others) for warning in one.warnings):
+    junction.report_skipped("the grant", [] if cross else attached)
+    for warning in dict.fromkeys(warning for response in (reply, *others) for warning in response.warnings):
         say(f"warning: {warning}")
 
 
 def list_grants(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List all grants."""
-    with asked(server, admin_at) as client:
-        found = list(map(grants.decode, client.grants().grants_json))
+    with cluster_client(server, admin_at) as client:
+        all_grants = list(map(grants.decode, client.grants().grants_json))
     if as_json:
-        emit_json(list(map(describe, found)))
+        emit_json(list(map(describe, all_grants)))
     else:
-        _show(found)
+        _show(all_grants)
 
 
 def show(name: NameArgument, server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
-    """Show the grants and sessions of a name. Every client may show its own."""
-    with asked(server, admin_at) as client:
+    """Show the grants and sessions of an identity. Every client may show its own."""
+    with cluster_client(server, admin_at) as client:
         reply = client.grants(name)
         others = _other_sessions(client, name, reply.other_groups)
     reply.sessions.extend(others.value)
-    found = list(map(grants.decode, reply.grants_json))
+    identity_grants = list(map(grants.decode, reply.grants_json))
     if as_json:
-        sessions = [fields_of(one) for one in reply.sessions]
-        emit_json({"name": name, "grants": list(map(describe, found)), "sessions": sessions})
+        sessions = [fields_of(session) for session in reply.sessions]
+        emit_json({"name": name, "grants": list(map(describe, identity_grants)), "sessions": sessions})
     else:
-        _show(found)
+        _show(identity_grants)
         show_sessions(reply.sessions)
     others.require_all("sessions")
 
@@ -112,10 +112,12 @@ def _other_sessions(
     client: AdminClient, name: str, groups: Sequence[admin_pb2.RaftGroup]
 ) -> all_groups.Gathered[list[admin_pb2.SessionStatus]]:
     try:
-        found = all_groups.ask_leaders(groups, lambda at: closing(client.elsewhere(at)), lambda one: one.grants(name).sessions)
+        gathered = all_groups.ask_leaders(
+            groups, lambda addresses: closing(client.elsewhere(addresses)), lambda leader: leader.grants(name).sessions
+        )
     except ClientError as error:
-        return all_groups.Gathered([], {one.number: error for one in groups})
-    return all_groups.Gathered([one for listed in found.value.values() for one in listed], found.missing)
+        return all_groups.Gathered([], {group.number: error for group in groups})
+    return all_groups.Gathered([session for sessions in gathered.value.values() for session in sessions], gathered.missing)
 
 
 def revoke(
@@ -131,31 +133,33 @@ def revoke(
     request = admin_pb2.RevokeGrantRequest(name=name, force=force)
     if role is not None or all_volumes or _is_directory(target):
         request.role = role = role or Role.MOUNT
-        request.volume, request.path = _place(target, role, all_volumes)
-    with asked(target, admin_at) as client:
+        request.volume, request.path = _volume_and_path(target, role, all_volumes)
+    with cluster_client(target, admin_at) as client:
         try:
-            gone = _revoke(client, request)
+            revoked = _revoke(client, request)
         except ClientError as error:
-            if error.errno == errno.ENOENT:  # `add` has followed a junction in the path
+            # The path may cross a junction, in which case `add` granted the attached volume.
+            if error.errno == errno.ENOENT:
                 junction.require_no_junction(client, request.volume, request.path)
             raise
         revoking.warn_unless_copied(client, "the revocation")
-        left = 0
+        remaining = 0
         with suppress(ClientError):  # the caller may have revoked its own role
-            left = len(client.grants(name).grants_json)
+            remaining = len(client.grants(name).grants_json)
     if as_json:
-        emit_json(list(map(describe, gone)))
-    elif not gone:
+        emit_json(list(map(describe, revoked)))
+    elif not revoked:
         say(f"{name} has no such grant now; an attempt that got no answer may have revoked it")
     else:
-        say(f"revoked {counted(len(gone), 'grant', 'grants')}")
-        _show(gone)
-    if left:
-        say(f"{name} still has {counted(left, 'grant', 'grants')}, also for its tokens; to revoke all, name only the server")
+        say(f"revoked {counted(len(revoked), 'grant', 'grants')}")
+        _show(revoked)
+    if remaining:
+        count = counted(remaining, "grant", "grants")
+        say(f"{name} still has {count}, also for its tokens; to revoke all, name only the server")
 
 
 def _revoke(client: AdminClient, request: admin_pb2.RevokeGrantRequest) -> list[Grant]:
-    """Revoke grants, and return them. The list is empty if they were gone after an attempt with an unknown outcome."""
+    """Revoke grants, and return them. Return an empty list if a retry finds none: an earlier attempt may have succeeded."""
     attempts = itertools.count()
 
     def attempt() -> list[Grant]:
@@ -172,12 +176,14 @@ def _revoke(client: AdminClient, request: admin_pb2.RevokeGrantRequest) -> list[
 
 def require_nothing_lost(existing: Iterable[Grant], new: Grant, *, is_attached: bool = False) -> None:
     """Raise a usage error if the new grant omits an option of the old one: a forgotten option must not widen access."""
-    given = _options(new)
-    old = next((_options(one) for one in existing if one.subject == new.subject), {})
-    if lost := " ".join(f"{option} {value}".strip() for option, value in old.items() if option not in given):
-        where, remedy = (f" for volume {new.volume}", "leave out --cross-junctions") if is_attached else ("", "add that")
-        why = f"the existing grant of {new.name}{where} would lose `{lost}`; {remedy} to keep it, or give --replace to drop it"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+    new_options = _options(new)
+    old_options = next((_options(grant) for grant in existing if grant.subject == new.subject), {})
+    if lost := " ".join(f"{option} {value}".strip() for option, value in old_options.items() if option not in new_options):
+        scope, remedy = (f" for volume {new.volume}", "leave out --cross-junctions") if is_attached else ("", "add that")
+        message = (
+            f"the existing grant of {new.name}{scope} would lose `{lost}`; {remedy} to keep it, or give --replace to drop it"
+        )
+        raise ClientError(message, exit_code=ExitCode.USAGE)
 
 
 def _options(grant: Grant) -> dict[str, object]:
@@ -202,22 +208,22 @@ def _is_directory(target: str) -> bool:
     return is_path(target)
 
 
-def _place(target: str, role: Role, all_volumes: bool) -> tuple[str, bytes]:
-    """The volume and path of a grant. A grant must never be wider than its command line suggests."""
+def _volume_and_path(target: str, role: Role, all_volumes: bool) -> tuple[str, bytes]:
+    """Return a grant's volume and path. Raises a usage error if the grant would be wider than `target` suggests."""
     if role is Role.MOUNT and not all_volumes:
         if not _is_directory(target):
-            why = "name a directory, such as keel://host/volume/path, or give --all-volumes or another --role"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
+            message = "name a directory, such as keel://host/volume/path, or give --all-volumes or another --role"
+            raise ClientError(message, exit_code=ExitCode.USAGE)
         url, path = volume_path(target)
         return url.volume, path
     if _is_directory(target):
-        what = "--all-volumes" if all_volumes else f"the role {role}"
-        raise ClientError(f"{what} applies to the whole cluster; name a server, not a directory", exit_code=ExitCode.USAGE)
+        subject = "--all-volumes" if all_volumes else f"the role {role}"
+        raise ClientError(f"{subject} applies to the whole cluster; name a server, not a directory", exit_code=ExitCode.USAGE)
     return ALL_VOLUMES if all_volumes else "", b""
 
 
 def expiry(text: str, now_s: float) -> int:
-    """A duration from now, or an ISO 8601 date, as seconds since the epoch. Raises a usage error."""
+    """Parse a duration from now, or an ISO 8601 date, into seconds since the epoch. Raises a usage error."""
     try:
         moment = datetime.datetime.fromisoformat(text)
         at_s = moment.replace(tzinfo=moment.tzinfo or datetime.UTC).timestamp()
@@ -235,9 +241,9 @@ def describe(grant: Grant) -> dict[str, Any]:
     return asdict(grant) | {"expired": grant.has_expired(time.time())}
 
 
-def _show(found: Sequence[Grant]) -> None:
-    if found:
-        emit_table("", ("name", "role", "directory", "mode", "terms"), map(_row, found))
+def _show(grant_list: Sequence[Grant]) -> None:
+    if grant_list:
+        emit_table("", ("name", "role", "directory", "mode", "terms"), map(_row, grant_list))
     else:
         say("no grants")
 

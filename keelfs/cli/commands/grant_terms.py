@@ -1,4 +1,4 @@
-"""The options that say how, as whom and from where a directory may be mounted. Grants and tokens share them."""
+"""The options that control how, as whom and from where a directory may be mounted. Grants and tokens share them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class TermOptions:
 
     mode: Annotated[Mode, typer.Option("--mode", help="What may be done with files.")] = Mode.READ_WRITE
     users: Annotated[
-        str, typer.Option("--users", metavar="UID,...", help="Users that it may act as; needs --groups. Default: any.")
+        str, typer.Option("--users", metavar="UID,...", help="Users the client may act as; needs --groups. Default: any.")
     ] = ""
     groups: Annotated[
         str, typer.Option("--groups", metavar="GID,...", help="Groups of these users; the first is the default.")
@@ -35,7 +35,7 @@ class TermOptions:
     snapshots: Annotated[bool, typer.Option("--snapshots", help="May create, delete and hold snapshots.")] = False
 
     def applied_to(self, grant: Grant) -> Grant:
-        """The grant with these terms, validated. Raises ClientError."""
+        """Return a validated copy of `grant` with these terms. Raises ClientError."""
         users, groups = self.users, self.groups
         if self.act_as:
             if users or groups:

@@ -30,29 +30,29 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _INO_MAX = (1 << 64) - 1
 _INO_DIGITS_MAX = 100
-_SLICES_LOOKED_AT = 16
+_SOURCE_SLICES_MAX = 16
 _OWNERS = {"uid": USERS, "gid": GROUPS}
 
 
 def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> dict[str, Any]:
     """An inode as JSON (schema in docs/reference/json.md)."""
-    f = Attr(reply.attr).fields
+    attr = Attr(reply.attr).fields
     return {
-        "ino": f.ino,
+        "ino": attr.ino,
         "paths": [os.fsdecode(path) for path in reply.paths],
-        "mode": stat.filemode(f.mode),
-        "nlink": f.nlink,
-        "uid": f.uid,
-        "gid": f.gid,
-        "size": f.size,
-        "allocated": f.blocks * 512,
-        "atime_ns": f.atime_s * 10**9 + f.atime_nsec,
-        "mtime_ns": f.mtime_s * 10**9 + f.mtime_nsec,
-        "ctime_ns": f.ctime_s * 10**9 + f.ctime_nsec,
-        "btime_ns": f.btime_ns,
+        "mode": stat.filemode(attr.mode),
+        "nlink": attr.nlink,
+        "uid": attr.uid,
+        "gid": attr.gid,
+        "size": attr.size,
+        "allocated": attr.blocks * 512,
+        "atime_ns": attr.atime_s * 10**9 + attr.atime_nsec,
+        "mtime_ns": attr.mtime_s * 10**9 + attr.mtime_nsec,
+        "ctime_ns": attr.ctime_s * 10**9 + attr.ctime_nsec,
+        "btime_ns": attr.btime_ns,
         "last_read": _day_text(reply.read_day) if reply.read_day else None,
-        "version": f.version >> VERSION_SHIFT,
-        "data_version": f.data_version >> VERSION_SHIFT,
+        "version": attr.version >> VERSION_SHIFT,
+        "data_version": attr.data_version >> VERSION_SHIFT,
         "open_by": reply.open_by,
         "leased_to": reply.leased_to or None,
         "leased_directory": os.fsdecode(reply.leased_directory) or None,
@@ -61,12 +61,12 @@ def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> di
         "symlink": os.fsdecode(reply.symlink) or None,
         "xattrs": [os.fsdecode(name) for name in reply.xattr_names],
         "sources": list(sources),
-        "classes": [fields_of(one) for one in reply.classes],
+        "classes": [fields_of(storage_class) for storage_class in reply.classes],
         "truncated": reply.truncated,
         "chunks": [
             {
                 "index": chunk.index,
-                "extents": [fields_of(e) for e in chunk.extents],
+                "extents": [fields_of(extent) for extent in chunk.extents],
             }
             for chunk in reply.chunks
         ],
@@ -89,73 +89,78 @@ def _show(facts: dict[str, Any]) -> None:
             fields.append((name, f"{value} ({owner})"))
         else:
             fields.append((name, ", ".join(value) if isinstance(value, list) else value))
-    for one in facts["classes"]:
-        advice = "; `keelfs file recall` makes it readable" if one["state"] == "archived" else ""
-        fields.append(("class", f"{one['name']}: {size_text(one['bytes'])}, {one['state']}{advice}"))
-    if (above := facts["leased_directory"]) is not None:
-        itself = facts["paths"] == [above]
-        fields.append(("exclusive to", facts["leased_to"] if itself else f"{facts['leased_to']}, with the directory {above}"))
-    fields += [("cached by", f"{client} (shared lease)") for client in facts["shared_with"]]
-    if more := facts["shared_by"] - len(facts["shared_with"]):
+    for usage in facts["classes"]:
+        advice = "; `keelfs file recall` makes it readable" if usage["state"] == "archived" else ""
+        fields.append(("class", f"{usage['name']}: {size_text(usage['bytes'])}, {usage['state']}{advice}"))
+    if (directory := facts["leased_directory"]) is not None:
+        is_lease_root = facts["paths"] == [directory]
         fields.append(
-            ("", f"... and {more} more") if facts["shared_with"] else ("cached by", counted(more, "client", "clients"))
+            ("exclusive to", facts["leased_to"] if is_lease_root else f"{facts['leased_to']}, with the directory {directory}")
+        )
+    fields += [("cached by", f"{client} (shared lease)") for client in facts["shared_with"]]
+    if unlisted := facts["shared_by"] - len(facts["shared_with"]):
+        fields.append(
+            ("", f"... and {unlisted} more") if facts["shared_with"] else ("cached by", counted(unlisted, "client", "clients"))
         )
     emit_fields(fields)
     rows: list[tuple[object, ...]] = []
     for chunk in facts["chunks"]:
-        for e in chunk["extents"]:
-            if e["slice"] == ZEROS:
-                rows.append((chunk["index"], e["pos"], size_text(e["len"]), "", "allocated, not written"))
+        for extent in chunk["extents"]:
+            if extent["slice"] == ZEROS:
+                rows.append((chunk["index"], extent["pos"], size_text(extent["len"]), "", "allocated, not written"))
                 continue
-            first, *others = ["inline"] if e["inline"] else e["objects"] or [""]
-            rows.append((chunk["index"], e["pos"], size_text(e["len"]), e["slice"], first))
-            rows += [("", "", "", "", one) for one in others]
-            if e["owners"] > 1:
-                rows.append(("", "", "", "", f"from byte {e['off']}; {e['owners']} files or chunks share the slice"))
+            first, *others = ["inline"] if extent["inline"] else extent["objects"] or [""]
+            rows.append((chunk["index"], extent["pos"], size_text(extent["len"]), extent["slice"], first))
+            rows += [("", "", "", "", key) for key in others]
+            if extent["owners"] > 1:
+                rows.append(("", "", "", "", f"from byte {extent['off']}; {extent['owners']} files or chunks share the slice"))
     if rows:
         emit_table("", ("chunk", "pos", "length", "slice", "objects"), rows)
     if facts["truncated"]:
         emit_fields([("", "... the file has more chunks than are shown")])
 
 
-def _ask_by_path(client: FileCalls, mount: MountTableEntry, what: str) -> admin_pb2.InodeInfoReply:
-    """Ask about a file on a mount. The mount itself is asked for the inode only if the server cannot follow the path, because
-    another mount that holds the directory exclusively would have to return it."""
+def _info_by_path(client: FileCalls, mount: MountTableEntry, target: str) -> admin_pb2.InodeInfoReply:
+    """Fetch the information about a file on a mount.
+
+    The mount resolves the path only if the server cannot, because a lookup through the mount would recall another mount's
+    exclusive lease on the directory.
+    """
     if isinstance(client, MountCalls):
-        url, path = volume_path(what)
+        url, path = volume_path(target)
         return client.inode_info(url.volume, path=path)
-    volume, place = VolumeUrl.parse(mount.source).volume, located(what)
+    volume, local_path = VolumeUrl.parse(mount.source).volume, located(target)
     with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
-        return client.inode_info(volume, path=mount.in_volume(place))
-    if entered(mount, place) is not mount:
-        url, ino = inode_at(what, "", may_be_link=True)
+        return client.inode_info(volume, path=mount.in_volume(local_path))
+    if entered(mount, local_path) is not mount:
+        url, ino = inode_at(target, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino)
-    with failing_as(f"{what}"):
-        ino = int(os.getxattr(place, INODE, follow_symlinks=False))
+    with failing_as(f"{target}"):
+        ino = int(os.getxattr(local_path, INODE, follow_symlinks=False))
     return client.inode_info(volume, ino=ino)
 
 
-def _ask_by_url(client: FileCalls, url: str, what: str) -> admin_pb2.InodeInfoReply:
+def _info_by_url(client: FileCalls, url: str, target: str) -> admin_pb2.InodeInfoReply:
     volume = VolumeUrl.parse(url).volume
-    if not (what.isascii() and what.isdigit()):
-        return client.inode_info(volume, path=os.fsencode(what.strip("/")))
-    ino = int(what) if len(what) <= _INO_DIGITS_MAX else _INO_MAX + 1
+    if not (target.isascii() and target.isdigit()):
+        return client.inode_info(volume, path=os.fsencode(target.strip("/")))
+    ino = int(target) if len(target) <= _INO_DIGITS_MAX else _INO_MAX + 1
     if ino > _INO_MAX:
-        raise ClientError(f"{what[:40]} is not an inode number; the largest is {_INO_MAX}", exit_code=ExitCode.USAGE)
+        raise ClientError(f"{target[:40]} is not an inode number; the largest is {_INO_MAX}", exit_code=ExitCode.USAGE)
     return client.inode_info(volume, ino=ino)
 
 
 def _sources(reply: admin_pb2.InodeInfoReply) -> list[str]:
-    """The imported objects that the file's first slices refer to. Only the store knows them."""
+    """Return the foreign objects that the file's first slices refer to. Only the store records these references."""
     from keelfs.client.data.volume_store import VolumeStore
     from keelfs.objects.object_store import ObjectStoreError
     from keelfs.objects.volume_settings import VolumeSettings
 
-    keys = {e.slice: e.objects[0] for chunk in reply.chunks for e in chunk.extents if e.objects}
+    keys = {extent.slice: extent.objects[0] for chunk in reply.chunks for extent in chunk.extents if extent.objects}
     try:
         with closing(VolumeStore(VolumeSettings.parse(reply.settings_json))) as store:
-            found = map(store.reference, list(keys.values())[:_SLICES_LOOKED_AT])
-            return list(dict.fromkeys(str(one) for one in found if one is not None))
+            references = map(store.reference, list(keys.values())[:_SOURCE_SLICES_MAX])
+            return list(dict.fromkeys(str(reference) for reference in references if reference is not None))
     except ObjectStoreError as error:
         say(f"cannot tell whether the file was imported in place: {error}")
         return []
@@ -171,11 +176,12 @@ def info(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Show the attributes, paths and objects of a file."""
-    if not url and os.pardir in what.split("/"):  # `located` refuses it after a link, but this command follows links
+    # `located` rejects ".." after a symbolic link, so resolve the links first.
+    if not url and os.pardir in what.split("/"):
         what = os.path.join(os.path.realpath(os.path.dirname(what)), os.path.basename(what))
     mount = None if url else require_mount(located(what), "mount its volume, or name it with --url", what)
     with closing(calls_for(url or str(located(what)), admin_at)) as client:
-        reply = _ask_by_url(client, url, what) if mount is None else _ask_by_path(client, mount, what)
+        reply = _info_by_url(client, url, what) if mount is None else _info_by_path(client, mount, what)
     facts = describe(reply, _sources(reply) if reply.settings_json else ())
     if as_json:
         emit_json(facts)

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from keelfs.admin.node import revoking
-from keelfs.admin_client import asked
+from keelfs.admin_client import cluster_client
 from keelfs.base.background import start_in_background
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
@@ -29,7 +29,7 @@ from keelfs.objects.volume_settings import VolumeSettings
 
 def create(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The key file.")],
-    add: Annotated[bool, typer.Option("--add", help="Put the new key before those in an existing file.")] = False,
+    add: Annotated[bool, typer.Option("--add", help="Add the new key at the top of an existing file.")] = False,
 ) -> None:
     """Write a new volume key to a file."""
     key, path = new_key(), Path(os.path.realpath(file))
@@ -39,8 +39,9 @@ def create(
             KeySource(os.fspath(path)).read()
             with drafting(path) as draft:
                 draft.write(line + path.read_bytes())
-                os.fchown(draft.fileno(), (old := path.stat()).st_uid, old.st_gid)
-                os.fchmod(draft.fileno(), old.st_mode)
+                old_stat = path.stat()
+                os.fchown(draft.fileno(), old_stat.st_uid, old_stat.st_gid)
+                os.fchmod(draft.fileno(), old_stat.st_mode)
         else:
             create_private(path, line)
     except FileExistsError as error:
@@ -66,7 +67,7 @@ def rotate(
     ] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Make the first of the given keys the volume's key. The present key must be among the others."""
+    """Make the first of the given keys the volume's key. The current key must be among the others."""
     _change(url, admin_at, enables=False, reencrypt=reencrypt)
 
 
@@ -75,16 +76,18 @@ def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
     if source is None:
         raise ClientError("give the key with --key-file, --key-command or KEELFS_KEY", exit_code=ExitCode.USAGE)
     keys = source.read()
-    with asked(url, admin_at) as client:
-        found = VolumeSettings.parse(client.volume(name).settings_json)
-        old = found.encryption or Encryption()
+    with cluster_client(url, admin_at) as client:
+        volume_settings = VolumeSettings.parse(client.volume(name).settings_json)
+        old = volume_settings.encryption or Encryption()
         if enables == bool(old.data_keys):
             state, other = ("encrypted already", "rotate") if enables else ("not encrypted", "enable")
             raise ClientError(f"volume {name} is {state}; use `keelfs volume key {other}`", exit_code=ExitCode.USAGE)
         if old.key_id == key_id(keys[0]) and not reencrypt:
-            why = f"the first key in {source} is the volume's key already; add a new one with `keelfs volume key create --add`"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
-        new = old.rotated(keys, source, found.objects(name) if enables or reencrypt else None)
+            message = (
+                f"the first key in {source} is the volume's key already; add a new one with `keelfs volume key create --add`"
+            )
+            raise ClientError(message, exit_code=ExitCode.USAGE)
+        new = old.rotated(keys, source, volume_settings.objects(name) if enables or reencrypt else None)
         revoking.despite_full_disks(client, lambda: client.set_volume(name, json.dumps({"encryption": new.describe()})))
         revoking.warn_unless_copied(client, "the new key", name)
     say(f"volume {name} has the key {new.key_id} now")
@@ -94,6 +97,6 @@ def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
         pid = start_in_background(rewrite, log, overriding_environment())
         say(f"process {pid} rewrites the data (log {log}); to see what is left: {command(*rewrite, '--dry-run')}")
     elif enables:
-        say(f"existing data stays plain; to encrypt it, run this with the key: {command(*rewrite)}")
+        say(f"existing data stays unencrypted; to encrypt it, run this with the key: {command(*rewrite)}")
     if old.key_id not in ("", new.key_id):
         say(f"keep the old key {old.key_id} as long as you keep older backups and dumps")

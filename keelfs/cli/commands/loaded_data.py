@@ -1,4 +1,4 @@
-"""What `keelfs volume load` and `keelfs backup restore` do last: check that the store has the new volume's data."""
+"""The last steps of `keelfs volume load` and `keelfs backup restore`: warnings, and a check of the new volume's data."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from keelfs.admin_client import admin, asked
+from keelfs.admin_client import admin, cluster_client
 from keelfs.base.console import command, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -19,15 +19,15 @@ if TYPE_CHECKING:
 
 
 def warn_of_old_access() -> None:
-    """Say that a copy of an older state lacks the later restrictions."""
+    """Warn that a copy of an older state lacks the access restrictions that were added later."""
     say(
         "warning: the volume has its old permissions, ACLs and key, so access that was withdrawn since is back. Repeat such "
         "changes before others mount it; `keelfs grant list` shows who can"
     )
 
 
-def tell_detached(volumes: list[str]) -> None:
-    """Say which junctions a copy lacks."""
+def report_detached(volumes: list[str]) -> None:
+    """Print the volumes that were attached in the original, but are not attached in the copy."""
     if volumes:
         say(f"its junctions are empty directories, so that it cannot change these volumes: {', '.join(volumes)}")
         say(f"attach one again with: {command('volume', 'attach', 'VOLUME', 'PATH')}")
@@ -40,23 +40,25 @@ def require_data(url: str, admin_at: str) -> None:
     from keelfs.admin.fsck.source import LiveCluster
 
     try:
-        with asked(url, admin_at) as client:
+        with cluster_client(url, admin_at) as client:
             name = VolumeUrl.parse(url).volume
-            found = run(LiveCluster(client.of_volume(name), partial(admin, target=url)), FsckOptions(name), byte_progress, say)
+            findings = run(
+                LiveCluster(client.of_volume(name), partial(admin, target=url)), FsckOptions(name), byte_progress, say
+            )
     except ClientError as error:
-        found = Findings(trouble=[str(error)])
-    report(found, url)
+        findings = Findings(trouble=[str(error)])
+    report(findings, url)
 
 
-def report(found: Findings, url: str) -> None:
-    """Name the files that lack data, on stderr. Exits with PARTIAL unless the check was complete and found nothing."""
-    if paths := sorted({path for one in found.found for path in one.paths}):
-        more = ", and perhaps others" if found.counts.total() > len(found.found) else ""
+def report(findings: Findings, url: str) -> None:
+    """Print the files that lack data to stderr. Exits with PARTIAL unless the check was complete and found nothing."""
+    if paths := sorted({path for finding in findings.found for path in finding.paths}):
+        more = ", and perhaps others" if findings.counts.total() > len(findings.found) else ""
         fail(f"the store lacks data of these files{more}; reading that data gives EIO:")
         for path in paths:
             say(f"    {path}")
-    for text in found.trouble:
-        fail(f"the file data was not checked to its end: {text}")
-    if found.exit_code:
+    for text in findings.trouble:
+        fail(f"the file data could not be checked completely: {text}")
+    if findings.exit_code:
         fail(f"the volume exists, but may be incomplete; see the details with: {command('fsck', url)}")
         raise typer.Exit(ExitCode.PARTIAL)

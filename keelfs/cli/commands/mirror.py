@@ -1,4 +1,4 @@
-"""`keelfs mirror`: creates and shows mirrors of a cluster, makes them the owner, and copies data to their own stores."""
+"""`keelfs mirror`: create, inspect and promote the mirrors of a cluster, and copy data to their own stores."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin.node.problems import Level
-from keelfs.admin_client import asked
+from keelfs.admin_client import cluster_client
 from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -22,7 +22,7 @@ from keelfs.base.terminal import byte_progress
 from keelfs.base.wording import size_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands import watch
-from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, asked_as, settings_of
+from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, client_for_node, settings_of
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses
@@ -51,13 +51,13 @@ VolumeOption = Annotated[
 
 
 def _source_of(data: Path) -> str:
-    """The administration addresses of the source of the mirror in this directory. Raises ClientError."""
+    """Return the admin addresses of the cluster that the mirror in this directory follows. Raises ClientError."""
     from keelfs.admin.node import node_directory
 
-    at = node_directory.mirrored(data)
-    if at is None:
+    mirrored = node_directory.mirrored(data)
+    if mirrored is None:
         raise ClientError(f"{data} is not a mirror; give --source", exit_code=ExitCode.USAGE)
-    return at.through or at.source
+    return mirrored.through or mirrored.source
 
 
 def create(
@@ -82,33 +82,33 @@ def create(
     from keelfs.admin.stores import mirror_store
 
     if group:
-        made = settings_of(data, at, access)
-        with asked_as(made, "", made.told_admin) as here:
-            mirroring.add_group(here, data, made, group, partial(asked_as, made, ""), byte_progress)
+        node = settings_of(data, at, access)
+        with client_for_node(node, "", node.told_admin) as local_client:
+            mirroring.add_group(local_client, data, node, group, partial(client_for_node, node, ""), byte_progress)
         return
     if only and not store:
         raise ClientError("--only chooses the data for the mirror's own store; give --store", exit_code=ExitCode.USAGE)
     if not replace and not (at.name and at.client and (source or source_admin)):
         raise ClientError("give --source, --name and --listen", exit_code=ExitCode.USAGE)
-    made = settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
-    from_there = source_admin or ("" if source else _source_of(data))
-    with asked_as(made, source, from_there) as client:
-        own = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), adopt) if store else None
-        how = (client, data, made, partial(asked_as, made, ""), byte_progress, own, volume or ())
-        done = mirroring.renew(*how) if replace else mirroring.create(*how)
-    if isinstance(done, mirroring.Renewed):
-        _say_renewed(data, made, done)
+    node = settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
+    source_addresses = source_admin or ("" if source else _source_of(data))
+    with client_for_node(node, source, source_addresses) as client:
+        own_store = mirroring.OwnStore(store, mirror_store.choose(client, only or ()), adopt) if store else None
+        arguments = (client, data, node, partial(client_for_node, node, ""), byte_progress, own_store, volume or ())
+        outcome = mirroring.renew(*arguments) if replace else mirroring.create(*arguments)
+    if isinstance(outcome, mirroring.Renewed):
+        _report_renewed(data, node, outcome)
     else:
         start = f"start it with: {node_directory.how_to_start(data)}"
-        say(f"{data} is node {made.name}, the first of a mirror that begins at index {done}; {start}")
+        say(f"{data} is node {node.name}, the first of a mirror that begins at index {outcome}; {start}")
 
 
-def _say_renewed(data: Path, made: NodeSettings, renewed: Any) -> None:
+def _report_renewed(data: Path, node: NodeSettings, renewed: Any) -> None:
     from keelfs.admin.node import node_directory
 
     say(
-        f"{data} is node {made.name}, the first of a mirror that begins at index {renewed.index}; what was there is in "
-        f"{renewed.aside}, for you to remove; start the mirror with: {node_directory.how_to_start(data)}"
+        f"{data} is node {node.name}, the first of a mirror that begins at index {renewed.index}; the old contents are in "
+        f"{renewed.aside}, which you can remove; start the mirror with: {node_directory.how_to_start(data)}"
     )
 
 
@@ -129,9 +129,13 @@ def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, obj
         ]
     fields: list[tuple[str, object]] = [("mirrors", "nothing; this cluster owns its data")]
     if reply.replaces:
-        told = "accepts no writes" if reply.fenced else f"has not been notified yet: {reply.trouble}"
-        told = "has handed its data over" if reply.former_store else told
-        fields += [("epoch", reply.epoch), ("replaces", f"{reply.replaces}, which {told}")]
+        if reply.former_store:
+            state = "has handed its data over"
+        elif reply.fenced:
+            state = "accepts no writes"
+        else:
+            state = f"has not been notified yet: {reply.trouble}"
+        fields += [("epoch", reply.epoch), ("replaces", f"{reply.replaces}, which {state}")]
     return fields
 
 
@@ -140,69 +144,72 @@ def _state(reply: changelog_pb2.MirrorStatusReply) -> str:
 
     if not reply.trouble:
         return ", but ".join(["follows", *(problem.text for problem in at_mirror(reply) if problem.level is not Level.OK)])
-    return f"{'halted' if reply.halted else 'cannot catch up' if reply.needs_copy else 'waits'}: {reply.trouble}"
+    if reply.halted:
+        return f"halted: {reply.trouble}"
+    return f"{'cannot catch up' if reply.needs_copy else 'waits'}: {reply.trouble}"
 
 
-def _behind(reply: changelog_pb2.MirrorStatusReply) -> str:
+def _lag_text(reply: changelog_pb2.MirrorStatusReply) -> str:
     entries = max(reply.source_index - reply.index, 0)
-    known = f"{entries} log entries, {reply.lag_ms / 1000:g} s"
+    lag = f"{entries} log entries, {reply.lag_ms / 1000:g} s"
     if reply.source_index and not reply.trouble:
-        return known
-    return f"unknown; at least {known}" if entries else "unknown"
+        return lag
+    return f"unknown; at least {lag}" if entries else "unknown"
 
 
 def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
-    """Show how far a mirror is behind its source. Elsewhere: which cluster owns the data."""
+    """Show how far a mirror is behind its source. For any other cluster, show which cluster owns the data."""
     from keelfs.admin.mirror import mirrored_groups
 
-    with asked(server, admin_at) as client:
-        found = mirrored_groups.standings(client)
+    with cluster_client(server, admin_at) as client:
+        statuses = mirrored_groups.group_statuses(client)
     replies = {
-        group: changelog_pb2.MirrorStatusReply(trouble=str(one)) if isinstance(one, ClientError) else one
-        for group, one in found.items()
+        group: changelog_pb2.MirrorStatusReply(trouble=str(outcome)) if isinstance(outcome, ClientError) else outcome
+        for group, outcome in statuses.items()
     }
     if as_json:
-        each = [{"group": group, "answers": one is found[group], **describe(one)} for group, one in replies.items()]
-        emit_json(describe(replies[1]) | ({"groups": each} if len(each) > 1 else {}))
+        group_records = [
+            {"group": group, "answers": reply is statuses[group], **describe(reply)} for group, reply in replies.items()
+        ]
+        emit_json(describe(replies[1]) | ({"groups": group_records} if len(group_records) > 1 else {}))
     else:
-        for group, one in replies.items():
-            if one is found[group]:
-                _show_status(one, [("Raft group", group)] if len(found) > 1 else [])
-    if gaps := [*mirrored_groups.gaps(found), *sorted({reply.unfinished for reply in replies.values()} - {""})]:
+        for group, reply in replies.items():
+            if reply is statuses[group]:
+                _show_status(reply, [("Raft group", group)] if len(statuses) > 1 else [])
+    unfinished = sorted({reply.unfinished for reply in replies.values()} - {""})
+    if gaps := [*mirrored_groups.gaps(statuses), *unfinished]:
         raise ClientError("\n".join(gaps), exit_code=ExitCode.PARTIAL)
 
 
 def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str, object]]) -> None:
     if not reply.is_mirror:
         emit_fields(heading + _owner_fields(reply))
-    else:
-        emit_fields(
-            (
-                *heading,
-                ("mirrors", f"{reply.source} (cluster {reply.source_cluster})"),
-                *((("through", f"{reply.through}, a mirror of it"),) if reply.through else ()),
-                *((("has", f"only {', '.join(reply.volumes)}"),) if reply.volumes else ()),
-                ("index", reply.index),
-                ("behind", _behind(reply)),
-                ("contact", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
-                ("state", _state(reply)),
-                *(_data(reply) if reply.store else ()),
-                *(
-                    (("deleted data", "the source no longer keeps it for this mirror, which was behind for too long"),)
-                    if reply.lapsed
-                    else ()
-                ),
-            )
-        )
+        return
+    fields: list[tuple[str, object]] = [*heading, ("mirrors", f"{reply.source} (cluster {reply.source_cluster})")]
+    if reply.through:
+        fields.append(("through", f"{reply.through}, a mirror of it"))
+    if reply.volumes:
+        fields.append(("has", f"only {', '.join(reply.volumes)}"))
+    fields += [
+        ("index", reply.index),
+        ("behind", _lag_text(reply)),
+        ("contact", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
+        ("state", _state(reply)),
+    ]
+    if reply.store:
+        fields.extend(_store_fields(reply))
+    if reply.lapsed:
+        fields.append(("deleted data", "the source no longer keeps it for this mirror, which was behind for too long"))
+    emit_fields(fields)
 
 
-def _data(reply: changelog_pb2.MirrorStatusReply) -> Iterator[tuple[str, str]]:
+def _store_fields(reply: changelog_pb2.MirrorStatusReply) -> Iterator[tuple[str, str]]:
     """The status of the mirror's own store."""
     yield "store", f"{reply.store}, for {', '.join(reply.only) or 'all volumes'}"
-    come = (
+    coverage = (
         f"all up to index {reply.data_index}, {reply.data_lag_ms / 1000:g} s behind the rest" if reply.data_index else "not all"
     )
-    yield "data there", come
+    yield "data there", coverage
     yield "pending", size_text(reply.pending_bytes)
     if reply.lost_blocks:
         yield "lost", f"{reply.lost_blocks} blocks are missing or damaged in the source's store, and missing here"
@@ -220,7 +227,7 @@ def set_store(
     """Set, replace or remove the mirror's own object store."""
     from keelfs.admin.mirror import mirrored_groups
 
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         mirrored_groups.set_store(client, "" if store == "none" else store, only or (), adopt=adopt)
     say(
         "data is read from the source's store"
@@ -231,14 +238,14 @@ def set_store(
 
 def copy(
     server: ServerArgument = "",
-    copy_rate: Annotated[str, typer.Option(help="Largest copy rate in bytes per second, such as 50MiB; 0 = no limit.")] = "0",
+    copy_rate: Annotated[str, typer.Option(help="Maximum copy rate in bytes per second, such as 50MiB; 0 = no limit.")] = "0",
     threads: Annotated[int, typer.Option("-j", "--jobs", min=1, max=256, help="Number of blocks to copy in parallel.")] = 8,
     deep: Annotated[bool, typer.Option("--deep", help="Also read existing copies, and replace damaged ones.")] = False,
     follow: Annotated[bool, typer.Option("--follow", hidden=True)] = False,  # for servers: keep copying new data
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Copy missing data to the mirror's own store now. Servers also do this by themselves."""
+    """Copy missing data to the mirror's own store now. Servers also do this automatically."""
     from keelfs.admin.mirror import mirrored_groups
     from keelfs.admin.stores.mirror_copying import Copied, MirrorCopier, why_skipped
     from keelfs.base.rate import Pace
@@ -247,27 +254,27 @@ def copy(
     configure_logs("info" if follow else "warning", settings().log_format)
     pace = Pace(parse_large_size(copy_rate))
 
-    def once(client: AdminClient) -> Copied:
+    def copy_group(client: AdminClient) -> Copied:
         worker = MirrorCopier(client, pace=pace, threads=threads, patient=follow, deep=deep)
         with store_errors("copying ended early", "Run it again to continue."), closing(worker):
             if follow:
                 os.nice(5)
-                worker.follow(lambda: asked(server, admin_at))
+                worker.follow(lambda: cluster_client(server, admin_at))
             return worker.once()
 
-    with asked(server, admin_at) as client:
-        done, left = (once(client), []) if follow else mirrored_groups.copy(client, once)
+    with cluster_client(server, admin_at) as client:
+        copied, problems = (copy_group(client), []) if follow else mirrored_groups.copy(client, copy_group)
     if as_json:
-        emit_json(done._asdict())
+        emit_json(copied._asdict())
     else:
-        for key in done.lost[:LOST_SHOWN]:
+        for key in copied.lost[:LOST_SHOWN]:
             say(f"missing or damaged in the source's store: {key}")
-        say(f"{done.blocks} blocks copied, {size_text(done.bytes)}; {len(done.lost)} missing or damaged")
-    if done.archived:
-        left.append(why_skipped(done.archived))
-    if left:
-        raise ClientError("\n".join(left), exit_code=ExitCode.PARTIAL)
-    if done.lost:
+        say(f"{copied.blocks} blocks copied, {size_text(copied.bytes)}; {len(copied.lost)} missing or damaged")
+    if copied.archived:
+        problems.append(why_skipped(copied.archived))
+    if problems:
+        raise ClientError("\n".join(problems), exit_code=ExitCode.PARTIAL)
+    if copied.lost:
         raise typer.Exit(ExitCode.PARTIAL)
 
 
@@ -275,33 +282,35 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
     """List the mirrors of a cluster."""
     from keelfs.admin.node.mirror_health import at_source
 
-    with asked(server, admin_at) as client:
-        clients, standing = client.each_group(), client.mirror_status()
-        found = [({"group": group} if len(clients) > 1 else {}, one) for group in clients for one in clients[group].mirrors()]
+    with cluster_client(server, admin_at) as client:
+        clients, own_status = client.each_group(), client.mirror_status()
+        rows = [
+            ({"group": group} if len(clients) > 1 else {}, mirror) for group in clients for mirror in clients[group].mirrors()
+        ]
     if as_json:
-        emit_json([place | fields_of(one) for place, one in found])
-    elif standing.is_mirror:
-        say(f"this cluster is a mirror; ask its source, {standing.source}, which knows all mirrors")
-    elif not found:
+        emit_json([group_column | fields_of(mirror) for group_column, mirror in rows])
+    elif own_status.is_mirror:
+        say(f"this cluster is a mirror; ask its source, {own_status.source}, which knows all mirrors")
+    elif not rows:
         say("this cluster has no mirrors")
     else:
         emit_table(
             "",
-            (*found[0][0], "mirror", "at", "has index", "behind", "last contact", "deleted data"),
+            (*rows[0][0], "mirror", "at", "has index", "behind", "last contact", "deleted data"),
             (
                 (
-                    *place.values(),
-                    one.cluster[:8],
-                    f"{one.admins}\nthrough {one.through}" if one.through else one.admins,
-                    one.index,
-                    f"{one.behind} entries, {one.lag_ms / 1000:.0f} s",
-                    f"{one.silent_ms / 1000:.0f} s ago" if one.has_reported else "none with this leader",
-                    "not kept, behind for too long" if one.lapsed else "kept",
+                    *group_column.values(),
+                    mirror.cluster[:8],
+                    f"{mirror.admins}\nthrough {mirror.through}" if mirror.through else mirror.admins,
+                    mirror.index,
+                    f"{mirror.behind} entries, {mirror.lag_ms / 1000:.0f} s",
+                    f"{mirror.silent_ms / 1000:.0f} s ago" if mirror.has_reported else "none with this leader",
+                    "not kept, behind for too long" if mirror.lapsed else "kept",
                 )
-                for place, one in found
+                for group_column, mirror in rows
             ),
         )
-        for problem in at_source([one for _, one in found]):
+        for problem in at_source([mirror for _, mirror in rows]):
             say(f"{'warning' if problem.level is Level.OK else problem.level}: {problem}")
 
 
@@ -315,7 +324,7 @@ def forget(
     """Stop keeping deleted data for a mirror that no longer exists."""
     from keelfs.admin.mirror import mirrored_groups
 
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         say(f"deleted data is no longer kept for mirror {', '.join(mirrored_groups.forget(client, mirror))}")
 
 
@@ -330,7 +339,7 @@ def switchover(
     from keelfs.admin.mirror.switchover import Switchover, other_site
 
     configure_logs("warning", settings().log_format)
-    with asked(server, admin_at) as new, closing(new.elsewhere((source := other_site(new)).split(","))) as old:
+    with cluster_client(server, admin_at) as new, closing(new.elsewhere((source := other_site(new)).split(","))) as old:
         steps = Switchover(old, new, parse_duration(wait))
         if steps.check() and not yes:
             confirm(f"The source {source} becomes a mirror, and its mounts need access to the stores of both sites. Switch?")
@@ -352,46 +361,51 @@ def promote(
     server: ServerArgument = "",
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Promote now with the data that is here, even if some is missing.")
+        bool, typer.Option("--force", help="Promote now with the data that the mirror has, even if some is missing.")
     ] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Let a mirror replace its source. A running source stops accepting writes first, so that nothing is lost."""
+    """Promote a mirror to replace its source. A running source stops accepting writes first, so that nothing is lost."""
     from keelfs.admin.mirror import mirrored_groups
     from keelfs.admin.node import revoking
 
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         if not force:
             mirrored_groups.await_first_copy(client)
-        found = mirrored_groups.standings(client)
-        answers = {group: one for group, one in found.items() if not isinstance(one, ClientError)}
-        reply = max(answers.values(), key=lambda one: (one.is_mirror, bool(one.trouble), one.source_index - one.index))
+        statuses = mirrored_groups.group_statuses(client)
+        replies = {group: outcome for group, outcome in statuses.items() if not isinstance(outcome, ClientError)}
+        reply = max(
+            replies.values(),
+            key=lambda candidate: (candidate.is_mirror, bool(candidate.trouble), candidate.source_index - candidate.index),
+        )
         if reply.is_mirror and (reply.trouble or force):
             mirrored_groups.check_moves(client, force=force)
         if (reply.is_mirror or (reply.replaced_by and force)) and not yes:
-            _say_pending(answers.values())
+            _report_pending(replies.values())
             confirm(_question(reply, force=force))
-        done = mirrored_groups.promote(client, found, force=force)
-        for group in answers:
+        promotion = mirrored_groups.promote(client, statuses, force=force)
+        for group in replies:
             _take_ownership(client.of_group(group), force=force)
-        _back_up_here(client)
-    if not done.complete or not reply.is_mirror:
+        _move_backups(client)
+    if not promotion.complete or not reply.is_mirror:
         say(revoking.undone_warning("at the other cluster since their last contact"))
     if as_json:
-        emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
+        emit_json({"index": promotion.index, "epoch": promotion.epoch, "complete": promotion.complete})
         return
     if reply.replaced_by and not reply.is_mirror:
-        say(f"the cluster owns its data again (epoch {done.epoch})")
+        say(f"the cluster owns its data again (epoch {promotion.epoch})")
         return
-    kept = (
-        "all changes that the source acknowledged" if done.complete else f"all changes up to index {done.index} of its source"
+    contents = (
+        "all changes that the source acknowledged"
+        if promotion.complete
+        else f"all changes up to index {promotion.index} of its source"
     )
-    say(f"the cluster owns its data now (epoch {done.epoch}), with {kept}")
+    say(f"the cluster owns its data now (epoch {promotion.epoch}), with {contents}")
 
 
-def _back_up_here(client: AdminClient) -> None:
-    """Move the backups to the mirror's own store, because the source's may be lost with its site. The recovery key stays."""
+def _move_backups(client: AdminClient) -> None:
+    """Move the backups to the mirror's own store, with the same recovery key. The source's store may be lost."""
     from keelfs.admin.stores import backup_setup
 
     try:
@@ -415,18 +429,18 @@ def _take_ownership(client: AdminClient, *, force: bool) -> None:
                 say(f"new mounts of volume {volume.name} are read-only until 'keelfs volume claim' succeeds: {error}")
 
 
-def _say_pending(replies: Collection[changelog_pb2.MirrorStatusReply]) -> None:
-    pending, lost = sum(one.pending_bytes for one in replies), sum(one.lost_blocks for one in replies)
+def _report_pending(replies: Collection[changelog_pb2.MirrorStatusReply]) -> None:
+    pending, lost = sum(reply.pending_bytes for reply in replies), sum(reply.lost_blocks for reply in replies)
     if pending or lost:
         say(f"not yet in the mirror's own store: {size_text(pending)} pending, {lost} blocks lost")
-    for trouble in sorted({one.data_trouble for one in replies} - {""}):
-        say(f"copying to the mirror's own store: {trouble}")
+    for error in sorted({reply.data_trouble for reply in replies} - {""}):
+        say(f"copying to the mirror's own store: {error}")
 
 
 def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
     if not reply.is_mirror:
         return (
-            f"The cluster at {reply.replaced_by} was to replace this one. If it did, this cluster lacks everything that "
+            f"The cluster at {reply.replaced_by} was meant to replace this one. If it did, this cluster lacks everything that "
             "was written there since. All mirrors of this cluster must be created again. Continue without the other cluster?"
         )
     behind = max(reply.source_index - reply.index, 0)
@@ -447,45 +461,45 @@ def follow(
     ] = "",
     admin_at: AdminOption = "",
 ) -> None:
-    """Let a mirror follow its source to new addresses, or follow the cluster that has replaced it."""
+    """Point a mirror to the new addresses of its source, or to the cluster that has replaced the source."""
     from keelfs.admin.mirror import mirrored_groups
     from keelfs.admin.node import groups
 
     addresses = ",".join(server_admin_addresses(source, source_admin))
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         clients = client.each_group()
-        for group, one in clients.items():
-            there = mirrored_groups.in_group(addresses, group)
+        for group, group_client in clients.items():
+            source_addresses = mirrored_groups.in_group(addresses, group)
             with groups.named(group, clients):
-                say(f"the mirror follows {there}, from index {one.turn_mirror(there)}")
+                say(f"the mirror follows {source_addresses}, from index {group_client.turn_mirror(source_addresses)}")
 
 
 def lost(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show the changes that were lost in a failover. The replaced source had acknowledged them."""
-    with asked(server, admin_at) as client:
-        _tell_lost(client, None, as_json=as_json)
+    with cluster_client(server, admin_at) as client:
+        _report_lost(client, None, as_json=as_json)
 
 
-def _tell_lost(client: AdminClient, report: Path | None, *, as_json: bool = False) -> None:
+def _report_lost(client: AdminClient, report: Path | None, *, as_json: bool = False) -> None:
     """Print each lost change, or write all to a file. Raises ClientError."""
     from keelfs.admin.mirror import lost_changes
     from keelfs.admin.node import groups
 
-    clients, standings = client.each_group(), {}
-    for group, one in clients.items():
+    clients, statuses = client.each_group(), {}
+    for group, group_client in clients.items():
         with groups.named(group, clients):
-            standings[group] = lost_changes.require_replaced(one)
+            statuses[group] = lost_changes.require_replaced(group_client)
     with open(report, "w", encoding="utf-8") if report is not None else nullcontext() as file:
-        for group, standing in standings.items():
-            after = f"after index {standing.replaced_at}"
-            if unknown := lost_changes.unknown_after(clients[group], standing):
-                say(f"changes {after} up to {unknown} are not listed: they are no longer in the changelog")
+        for group, group_status in statuses.items():
+            after = f"after index {group_status.replaced_at}"
+            if trimmed_index := lost_changes.unknown_after(clients[group], group_status):
+                say(f"changes {after} up to {trimmed_index} are not listed: they are no longer in the changelog")
             count = 0
-            for change in lost_changes.find(clients[group], standing):
+            for change in lost_changes.find(clients[group], group_status):
                 count += 1
                 print(json.dumps(change.as_json()) if as_json or file is not None else watch.line(change), file=file)
             if not as_json:
-                say(f"the new owner, {standing.replaced_by}, lacks {count} changes made {after}")
+                say(f"the new owner, {group_status.replaced_by}, lacks {count} changes made {after}")
 
 
 def demote(
@@ -494,18 +508,21 @@ def demote(
     *,
     access: Group[NodeAccess],
 ) -> None:
-    """Turn a replaced source into a mirror of the new owner, and keep its store. Its server must run; the command stops it."""
+    """Turn a replaced source into a mirror of the new owner, and keep its store.
+
+    Its server must be running; the command stops it.
+    """
     from keelfs.admin.mirror import lost_changes, mirroring
     from keelfs.admin.mirror.switchover import site_store
 
-    made = settings_of(data, at, access)
-    with asked_as(made, "", made.told_admin) as client:
-        standing = lost_changes.require_replaced(client)
-        owner, store = standing.replaced_by, site_store(client)
-        file = data.with_name(f"{data.absolute().name}.lost-{standing.replaced_at}.jsonl")
-        _tell_lost(client, file)
+    node = settings_of(data, at, access)
+    with client_for_node(node, "", node.told_admin) as client:
+        own_status = lost_changes.require_replaced(client)
+        owner, store = own_status.replaced_by, site_store(client)
+        file = data.with_name(f"{data.absolute().name}.lost-{own_status.replaced_at}.jsonl")
+        _report_lost(client, file)
     say(f"they are listed in {file}")
-    with asked_as(made, "", owner) as client:
-        own = mirroring.kept_store(client, made, store)
-        renewed = mirroring.renew(client, data, made, partial(asked_as, made, ""), byte_progress, own)
-    _say_renewed(data, made, renewed)
+    with client_for_node(node, "", owner) as client:
+        own_store = mirroring.kept_store(client, node, store)
+        renewed = mirroring.renew(client, data, node, partial(client_for_node, node, ""), byte_progress, own_store)
+    _report_renewed(data, node, renewed)

@@ -69,14 +69,14 @@ class ReadOptions:
 
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = ""
     no_prefetch: Annotated[
-        bool, typer.Option("--no-prefetch", help="Fetch no data or metadata ahead of its readers. Slows sequential reads.")
+        bool, typer.Option("--no-prefetch", help="Do not prefetch data or metadata. Slows sequential reads.")
     ] = False
     passthrough: Annotated[
         str,
         typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0"),
     ] = ""
     direct_reads: Annotated[
-        str, typer.Option(metavar="SIZE", help="Read a snapshot's files of at least this size past the page cache; 0 = none.")
+        str, typer.Option(metavar="SIZE", help="Bypass the page cache for snapshot files of at least this size; 0 = never.")
     ] = "0"
     attr_cache: Annotated[str, typer.Option(help="How long the kernel caches attributes.", show_default="1s")] = ""
     entry_cache: Annotated[str, typer.Option(help="How long the kernel caches names.", show_default="1s")] = ""
@@ -101,13 +101,13 @@ class UserOptions:
     ] = False
 
     def parsed(self) -> Squash:
-        """Validate the options, and return the squash that they mean. Raises ClientError."""
+        """Validate the options, and return the squash settings. Raises ClientError."""
         from keelfs.client.squash import WHO, Squash
 
-        who = self.squash or settings().squash
-        if who not in WHO:
-            raise ClientError(f"--squash {who!r} is not one of {', '.join(WHO)}", exit_code=ExitCode.USAGE)
-        return Squash(who, self.anon_uid, self.anon_gid)
+        squashed_users = self.squash or settings().squash
+        if squashed_users not in WHO:
+            raise ClientError(f"--squash {squashed_users!r} is not one of {', '.join(WHO)}", exit_code=ExitCode.USAGE)
+        return Squash(squashed_users, self.anon_uid, self.anon_gid)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +115,7 @@ class TakeoverOptions:
     heading: ClassVar[str] = "Takeover"
 
     takeover: Annotated[
-        bool, typer.Option("--takeover", help="Survive the death of the mount's process, and allow upgrades.")
+        bool, typer.Option("--takeover", help="Survive a crash of the mount's process, and allow upgrades.")
     ] = False
     state_dir: Annotated[str, typer.Option(help="Directory of the takeover records; implies --takeover.")] = ""
     attach: Annotated[
@@ -123,7 +123,7 @@ class TakeoverOptions:
     ] = False
 
     def directory(self, config: MountConfig) -> Path | None:
-        """Where the mount keeps its state; None without takeover. Raises ClientError."""
+        """Return the mount's state directory, or None if takeover is off. Raises ClientError."""
         if self.attach and not self.state_dir:
             raise ClientError("--attach needs --state-dir, where it finds the mount", exit_code=ExitCode.USAGE)
         if self.state_dir:
@@ -132,12 +132,12 @@ class TakeoverOptions:
 
 
 def mountpoint_argument(text: str) -> Any:
-    """An argument that is a mountpoint. Typer itself would stat(2) a Path, and hang while the servers are away."""
+    """Declare a mountpoint argument. Typer's own Path type calls stat(2), which hangs while the servers are unreachable."""
     return typer.Argument(help=text, metavar="MOUNTPOINT", parser=Path)
 
 
 def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) -> None:
-    """Run `keelfs ARGUMENTS`, which mounts `url`; returns when it answers. Raises ClientError."""
+    """Run `keelfs ARGUMENTS` in the background to mount `url`, and wait until the mount is ready. Raises ClientError."""
     log = log_path(mountpoint)
     pid = start_in_background(arguments, log, token_environment())
     say(f"{url} is mounted on {mountpoint} (process {pid}, log {log})")
@@ -146,9 +146,9 @@ def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) ->
 def _mount_options(texts: list[str]) -> tuple[str, ...]:
     options = effective_options(",".join(texts))
     for option in options:
-        name, is_set, value = option.partition("=")
+        name, separator, value = option.partition("=")
         if name.replace("-", "_") in SETTINGS | SWITCHES:
-            flag = f"--{name.replace('_', '-')}{is_set}{value}"
+            flag = f"--{name.replace('_', '-')}{separator}{value}"
             raise ClientError(
                 f"-o takes only the kernel's options; write {flag} in place of {option}", exit_code=ExitCode.USAGE
             )
@@ -175,11 +175,11 @@ def mount(
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
     fuse_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
-    """Mount a volume. Ctrl-C or `keelfs umount` ends it."""
+    """Mount a volume. Ctrl-C or `keelfs umount` unmounts it."""
     parsed, mountpoint = VolumeUrl.parse(url), Path(os.path.abspath(mountpoint))
     if mountpoint.parent == Path("/dev/fd") and (background or options or driver or takeover != TakeoverOptions()):
-        why = f"another program has mounted {mountpoint}; leave out -d, -o, --driver and the takeover options"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = f"another program has mounted {mountpoint}; leave out -d, -o, --driver and the takeover options"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     if background:
         # The child does not inherit the descriptor of a token. It finds the token in its environment.
         mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if token_environment() else [])])
@@ -192,7 +192,8 @@ def mount(
     from keelfs.fuseclient.mount import MountConfig
 
     with reporting(ReadyPipe(ready_fd)) as ready:
-        if (passed_fd := passed_descriptor(mountpoint)) is not None:  # its record and sockets need a name of their own
+        # /dev/fd/N is the same path in every process, but the mount's record and sockets need a unique name.
+        if (passed_fd := passed_descriptor(mountpoint)) is not None:
             mountpoint, driver = Path(f"/proc/{os.getpid()}/fd/{passed_fd}"), "kernel"
         config = MountConfig(
             url=parsed,
@@ -228,7 +229,7 @@ def mount(
 
 @contextlib.contextmanager
 def reporting(ready: ReadyPipe) -> Iterator[ReadyPipe]:
-    """Pass an error on to the command that waits for this process."""
+    """Forward any startup error to the parent command, which waits on the `ready` pipe."""
     try:
         yield ready
     except (ClientError, typer.BadParameter) as error:
@@ -254,7 +255,7 @@ def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, 
         from keelfs.admin.mounting.holding import HeldMount
 
         code = HeldMount(config, _run, ready, on_ready, started_in).hold(state, attach=attach, fuse_fd=fuse_fd)
-    if not code:  # otherwise the record tells `keelfs umount` that not everything was stored
+    if not code:  # after a failure, the record stays, so that `keelfs umount` can report unsaved data
         record.remove()
         node_note(config.mountpoint, config.url).remove_if_needless()
     return code
@@ -265,12 +266,14 @@ def _exporters(metrics: str, trace_slow: str) -> tuple[Exporter, ...]:
     return (*exporters, partial(_tracing, parse_duration(trace_slow))) if trace_slow else tuple(exporters)
 
 
-def _tracing(from_s: float, meta: MetaClient, statistics: Statistics | None) -> contextlib.AbstractAsyncContextManager[None]:
+def _tracing(
+    threshold_s: float, meta: MetaClient, statistics: Statistics | None
+) -> contextlib.AbstractAsyncContextManager[None]:
     if statistics is None:
         raise ClientError("--trace-slow needs statistics; remove KEELFS_STATISTICS=0", exit_code=ExitCode.USAGE)
     from keelfs.metrics.tracing import tracing
 
-    return tracing(statistics, from_s)
+    return tracing(statistics, threshold_s)
 
 
 def _serving_metrics(
@@ -282,23 +285,27 @@ def _serving_metrics(
 
 
 def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
-    """Mount, and return when the mount ends. A restored cluster has another ID than the one in the store's ownership record. If
-    the old cluster no longer exists, this first adopts its objects. Raises ClientError."""
+    """Serve the mount until it is unmounted, and return the exit code. Raises ClientError.
+
+    A restored cluster's ID differs from the ID in the store's ownership record. In that case, adopt the objects first, provided
+    that the old cluster no longer exists.
+    """
     from keelfs.client.assembly import ForeignObjects
     from keelfs.fuseclient.mount import run_mount
 
     try:
         return run_mount(config, on_ready)
     except ForeignObjects as foreign:
-        from keelfs.admin.stores.store_owner import take_ownership_at  # here: other mounts need no gRPC
-        from keelfs.admin_client import asked
+        # Imported late, because mounts otherwise need no gRPC.
+        from keelfs.admin.stores.store_owner import take_ownership_at
+        from keelfs.admin_client import cluster_client
 
-        with asked(str(config.url), "") as client:
+        with cluster_client(str(config.url), "") as client:
             try:
                 take_ownership_at(client, client.volume(config.url.volume))
             except ClientError as error:
-                why = f"{foreign}. An administrator can run 'keelfs volume claim'" if error.errno == errno.EACCES else error
-                raise ClientError(f"{why}. To mount it read-only, add -o ro", exit_code=error.exit_code) from error
+                reason = f"{foreign}. An administrator can run 'keelfs volume claim'" if error.errno == errno.EACCES else error
+                raise ClientError(f"{reason}. To mount it read-only, add -o ro", exit_code=error.exit_code) from error
     return run_mount(config, on_ready)
 
 
@@ -313,10 +320,10 @@ def install_mount_helper(
     if not program.exists():
         raise ClientError(f"{program} is missing: install KeelFS again, with pip")
     with failing_as("cannot check who may change this installation"):
-        weak = None if force else installation.open_to_others([program, *installation.installed_paths()])
-    if weak is not None:
+        unsafe_path = None if force else installation.open_to_others([program, *installation.installed_paths()])
+    if unsafe_path is not None:
         raise ClientError(
-            f"the mount helper was not installed: root would run it, and another user can change {weak}. Install KeelFS "
+            f"the mount helper was not installed: root would run it, and another user can change {unsafe_path}. Install KeelFS "
             "as root, for example in /opt/keelfs/.venv, and repeat this command from there. If you trust that user, add --force"
         )
     # A remount and an unmount use the type that the kernel shows.
@@ -334,7 +341,7 @@ def install_mount_helper(
 
 
 def upgrade(mountpoint: Annotated[Path, mountpoint_argument("Where the volume is mounted, with --takeover.")]) -> None:
-    """Continue a mount with the release that is installed now. Programs see a pause."""
+    """Upgrade a running mount to the installed release. Programs only notice a pause."""
     from keelfs.admin.mounting.upgrading import upgrade_mount
 
     say(upgrade_mount(Path(os.path.abspath(mountpoint))))

@@ -59,7 +59,7 @@ def remove_policy(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Remove the policy of a directory, after showing what the policy above would do there."""
+    """Remove the policy of a directory, after showing what the inherited policy would do there."""
     _change(target, "", admin_at, yes=yes, dry_run=dry_run, as_json=as_json)
 
 
@@ -67,11 +67,11 @@ def show_policy(target: _PathArgument = ".", admin_at: AdminOption = "", as_json
     """Show the policy that applies to a path, and its last pass."""
     url, path = volume_path(target)
     with closing(calls_for(target, admin_at)) as client:
-        found = client.policies(url.volume, path, nearest=True)
+        policies = client.policies(url.volume, path, nearest=True)
     if as_json:
-        emit_json(_described(found[0]) if found else None)
-    elif found:
-        emit_fields(_fields(found[0]))
+        emit_json(_policy_json(policies[0]) if policies else None)
+    elif policies:
+        emit_fields(_fields(policies[0]))
     else:
         show(f"no policy applies to {target}")
 
@@ -80,36 +80,36 @@ def list_policies(target: _PathArgument = ".", admin_at: AdminOption = "", as_js
     """List the policies at and below a directory."""
     url, path = volume_path(target)
     with closing(calls_for(target, admin_at)) as client:
-        found = client.policies(url.volume, path)
-        _say_junctions(client, url.volume, path)
+        policies = client.policies(url.volume, path)
+        _report_junctions(client, url.volume, path)
     if as_json:
-        emit_json([_described(one) for one in found])
+        emit_json([_policy_json(policy) for policy in policies])
         return
-    rows = [(_path(one.path), one.policy, _outcome(one)) for one in found]
+    rows = [(_path(policy.path), policy.policy, _outcome(policy)) for policy in policies]
     emit_table("", ("directory", "policy", "last pass"), rows)
 
 
 def run_policies(target: _PathArgument, admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Run the policies at and below a directory now, and wait for them."""
-    from keelfs.admin_client import asked  # slow to import
+    from keelfs.admin_client import cluster_client  # slow to import
 
     url, path = volume_path(target)
-    with asked(str(url), admin_at, target) as client:
+    with cluster_client(str(url), admin_at, target) as client:
         client.run_policies(url.volume, path)
-        found = client.policies(url.volume, path)
-        above = [one.path for one in client.policies(url.volume, path, nearest=True)]
-        _say_junctions(client, url.volume, path)
-    if above and above[0] not in [one.path for one in found]:
-        say(f"the policy of {_path(above[0])} applies here too, but has not run; name that directory to run it")
-    if not found:
+        policies = client.policies(url.volume, path)
+        nearest_paths = [policy.path for policy in client.policies(url.volume, path, nearest=True)]
+        _report_junctions(client, url.volume, path)
+    if nearest_paths and nearest_paths[0] not in [policy.path for policy in policies]:
+        say(f"the policy of {_path(nearest_paths[0])} applies here too, but has not run; name that directory to run it")
+    if not policies:
         raise ClientError(f"no policy is set at or below {target}")
     if as_json:
-        emit_json([_described(one) for one in found])
+        emit_json([_policy_json(policy) for policy in policies])
     else:
-        emit_fields(field for one in found for field in _fields(one))
-    if failed := sum(bool(one.last_pass.failure) or not one.HasField("last_pass") for one in found):
-        why = f"{counted(failed, 'policy has', 'policies have')} not finished; `keelfs policy show` has the last pass"
-        raise ClientError(why, exit_code=ExitCode.PARTIAL)
+        emit_fields(field for policy in policies for field in _fields(policy))
+    if failed := sum(bool(policy.last_pass.failure) or not policy.HasField("last_pass") for policy in policies):
+        message = f"{counted(failed, 'policy has', 'policies have')} not finished; `keelfs policy show` has the last pass"
+        raise ClientError(message, exit_code=ExitCode.PARTIAL)
 
 
 def expiring(
@@ -119,26 +119,27 @@ def expiring(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List the files that policies will remove soon, unless somebody uses or changes them."""
+    """List the files that policies will remove soon, unless they are used or changed first."""
     within_s = 0 if within == "0" else parse_age(within)
     url, path = volume_path(target)
     uid = USERS.number(user) if user else None
     request = policy_pb2.PreviewRequest(volume=url.volume, path=path, within_s=within_s)
-    listed, count, size = [], 0, 0
+    records, count, size = [], 0, 0
     with closing(calls_for(target, admin_at)) as client:
         for page in client.preview_policy(request):
-            for file in (one for one in page.files if uid in (None, one.uid)):
-                count, size = count + 1, size + file.size
+            for file in (due_file for due_file in page.files if uid in (None, due_file.uid)):
+                count += 1
+                size += file.size
                 if as_json:
-                    listed.append(_file(file))
+                    records.append(_file_json(file))
                 else:
                     show(_line(file))
-            _say_refusals(page)
+            _report_refusals(page)
             if page.unreadable:
                 say(f"this leaves out {counted(page.unreadable, 'directory', 'directories')} that you may not read")
-        _say_junctions(client, url.volume, path)
+        _report_junctions(client, url.volume, path)
     if as_json:
-        emit_json(listed)
+        emit_json(records)
     else:
         say(f"{counted(count, 'file', 'files')} ({size_text(size)}) will expire within {within}")
 
@@ -146,67 +147,67 @@ def expiring(
 def policy_text(words: list[str]) -> str:
     """Turn arguments into a policy, with numbers for users and groups. Each action starts a rule. Raises ClientError."""
 
-    def numbered(found: re.Match[str]) -> str:
-        return f"{found[1]}={(USERS if found[1] == 'user' else GROUPS).number(found[2])}"
+    def with_numeric_id(match: re.Match[str]) -> str:
+        return f"{match[1]}={(USERS if match[1] == 'user' else GROUPS).number(match[2])}"
 
     text = re.sub(r"\s(?=remove\b|exempt\b|move=|write=)", ";", " ".join(words))
     try:
-        policy = rules.parse(re.sub(r"(?<=\s)(user|group)=([^\s;]+)", numbered, text))
+        policy = rules.parse(re.sub(r"(?<=\s)(user|group)=([^\s;]+)", with_numeric_id, text))
     except FsError as error:
         raise ClientError(error.detail, exit_code=ExitCode.USAGE) from error
     return policy.text
 
 
 def _change(target: str, text: str, admin_at: str, *, yes: bool, dry_run: bool, as_json: bool) -> None:
-    """Show what a new policy, or none, would do, and set it."""
-    from keelfs.admin_client import asked  # slow to import
+    """Preview the policy `text`, and then set it. An empty `text` removes the policy."""
+    from keelfs.admin_client import cluster_client  # slow to import
 
     url, path = volume_path(target)
     request = policy_pb2.PreviewRequest(volume=url.volume, path=path, policy=text, files_max=None if dry_run else _EXAMPLES)
-    listed, last = [], policy_pb2.PreviewPage()
-    with asked(str(url), admin_at, target) as client:
-        for last in client.preview_policy(request):
-            for file in last.files:
+    records, last_page = [], policy_pb2.PreviewPage()
+    with cluster_client(str(url), admin_at, target) as client:
+        for last_page in client.preview_policy(request):
+            for file in last_page.files:
                 if as_json:
-                    listed.append(_file(file))
+                    records.append(_file_json(file))
                 else:
                     show(_line(file))
-        _say_totals(last, is_cut=not dry_run)
-        _say_refusals(last)
+        _report_totals(last_page, is_truncated=not dry_run)
+        _report_refusals(last_page)
         for old in client.policies(url.volume, path, nearest=True):
-            _say_ended_rules(old, text)
-        _say_junctions(client, url.volume, path)
+            _report_dropped_rules(old, text)
+        _report_junctions(client, url.volume, path)
         if not dry_run:
-            if not yes and (text or last.totals):
-                confirm(f"Set this policy on {target}: {text}?" if text else f"Apply these rules from above to {target}?")
-            client.set_policy(url.volume, path, text, last.ino)
+            if not yes and (text or last_page.totals):
+                confirm(f"Set this policy on {target}: {text}?" if text else f"Apply these inherited rules to {target}?")
+            client.set_policy(url.volume, path, text, last_page.ino)
             say(f"the policy of {target} is {'set' if text else 'removed'}")
     if as_json:
-        totals = [{"rule": one.rule, "files": one.files, "bytes": one.bytes} for one in last.totals]
-        emit_json({"policy": text or None, "changed": not dry_run, "due": totals, "files": listed})
+        totals = [{"rule": total.rule, "files": total.files, "bytes": total.bytes} for total in last_page.totals]
+        emit_json({"policy": text or None, "changed": not dry_run, "due": totals, "files": records})
 
 
-def _say_totals(last: policy_pb2.PreviewPage, *, is_cut: bool) -> None:
-    if is_cut and (more := sum(one.files for one in last.totals) - _EXAMPLES) > 0:
-        say(f"and {more} more; --dry-run lists all")
-    for one in last.totals:
-        say(f"{one.rule}: due now for {counted(one.files, 'file', 'files')} ({size_text(one.bytes)})")
-    if nested := last.nested_policies:
+def _report_totals(last_page: policy_pb2.PreviewPage, *, is_truncated: bool) -> None:
+    if is_truncated and (unlisted := sum(total.files for total in last_page.totals) - _EXAMPLES) > 0:
+        say(f"and {unlisted} more; --dry-run lists all")
+    for total in last_page.totals:
+        say(f"{total.rule}: due now for {counted(total.files, 'file', 'files')} ({size_text(total.bytes)})")
+    if nested := last_page.nested_policies:
         say(f"this leaves out {counted(nested, 'directory', 'directories')} with other policies; see `keelfs policy list`")
 
 
-def _say_refusals(page: policy_pb2.PreviewPage) -> None:
+def _report_refusals(page: policy_pb2.PreviewPage) -> None:
     for entry in page.refused:
         say(f"keep= refuses {_path(entry.path)}: {entry.why}")
 
 
-def _say_ended_rules(old: policy_pb2.PolicyInfo, text: str) -> None:
-    """Name the rules that a new policy ends, because people expect `policy set` to add to them."""
-    if ended := [rule for rule in old.policy.split("; ") if rule not in text.split("; ")]:
-        say(f"with this change, these rules of {_path(old.path)} no longer apply here: {'; '.join(ended)}")
+def _report_dropped_rules(old: policy_pb2.PolicyInfo, text: str) -> None:
+    """Print the rules that a new policy drops, because users may expect `policy set` to add to the existing rules."""
+    if dropped := [rule for rule in old.policy.split("; ") if rule not in text.split("; ")]:
+        say(f"with this change, these rules of {_path(old.path)} no longer apply here: {'; '.join(dropped)}")
 
 
-def _say_junctions(client: FileCalls, volume: str, path: bytes) -> None:
+def _report_junctions(client: FileCalls, volume: str, path: bytes) -> None:
     if attached := junction.below(client, volume, path, cross=False):
         say(f"this leaves out {counted(len(attached), 'attached volume', 'attached volumes')}; see `keelfs volume junctions`")
 
@@ -216,21 +217,21 @@ def _path(path: bytes) -> str:
 
 
 def _line(file: policy_pb2.DueFile) -> str:
-    when = f"in {age_text(file.in_s)}" if file.in_s else "now"
-    return f"{when:<14}  {USERS.name(file.uid):<8}  {size_text(file.size):>10}  {_path(file.path)}  ({file.rule})"
+    due = f"in {age_text(file.in_s)}" if file.in_s else "now"
+    return f"{due:<14}  {USERS.name(file.uid):<8}  {size_text(file.size):>10}  {_path(file.path)}  ({file.rule})"
 
 
-def _file(file: policy_pb2.DueFile) -> dict[str, Any]:
+def _file_json(file: policy_pb2.DueFile) -> dict[str, Any]:
     return {"path": file.path, "uid": file.uid, "size": file.size, "rule": file.rule, "in_s": file.in_s}
 
 
-def _ended(info: policy_pb2.PolicyInfo) -> str:
+def _last_pass_text(info: policy_pb2.PolicyInfo) -> str:
     ended = second_text(info.last_pass.ended_ns // 10**9) if info.HasField("last_pass") else "none by this leader"
     return f"{ended}; one is running" if info.running else ended
 
 
 def _outcome(info: policy_pb2.PolicyInfo) -> str:
-    return "failed" if info.last_pass.failure else _ended(info) + "; refused entries" * bool(info.last_pass.refused)
+    return "failed" if info.last_pass.failure else _last_pass_text(info) + "; refused entries" * bool(info.last_pass.refused)
 
 
 def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
@@ -240,7 +241,7 @@ def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
         "directory": _path(info.path),
         "policy": info.policy,
         "delayed": delay if info.delay_s >= _DELAY_SHOWN_S else "",
-        "last pass": _ended(info),
+        "last pass": _last_pass_text(info),
         "removed": f"{last.removed} ({size_text(last.removed_bytes)})" if last.has_counts else "",
         "due to move": str(last.due_to_move or ""),
         "moved": size_text(last.moved_bytes) if last.due_to_move else "",
@@ -248,12 +249,12 @@ def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
         "skipped": ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(last.skipped.items())),
         "failure": last.failure,
     }
-    kept = [("also kept", f"{count} {reason}") for reason, count in sorted(last.also_kept.items())]
-    refused = [("refused", f"{_path(entry.path)}: {entry.why}") for entry in last.refused]
-    return [(name, value) for name, value in fields.items() if value] + kept + refused
+    kept_rows = [("also kept", f"{count} {reason}") for reason, count in sorted(last.also_kept.items())]
+    refused_rows = [("refused", f"{_path(entry.path)}: {entry.why}") for entry in last.refused]
+    return [(name, value) for name, value in fields.items() if value] + kept_rows + refused_rows
 
 
-def _described(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
+def _policy_json(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
     """A policy as JSON (schema in docs/reference/json.md)."""
     last = info.last_pass
     counts = {name: getattr(last, name) for name in ("removed", "removed_bytes", "due_to_move", "moved_bytes")}
@@ -261,11 +262,11 @@ def _described(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
     counts["skipped"] = dict(sorted(last.skipped.items()))
     counts["also_kept"] = dict(sorted(last.also_kept.items()))
     counts["refused"] = [{"path": entry.path, "why": entry.why} for entry in last.refused]
-    passed = {"ended_ns": last.ended_ns, "failure": last.failure} | (counts if last.has_counts else dict.fromkeys(counts))
+    pass_json = {"ended_ns": last.ended_ns, "failure": last.failure} | (counts if last.has_counts else dict.fromkeys(counts))
     return {
         "path": info.path,
         "policy": info.policy,
         "delay_s": info.delay_s,
         "running": info.running,
-        "last_pass": passed if info.HasField("last_pass") else None,
+        "last_pass": pass_json if info.HasField("last_pass") else None,
     }

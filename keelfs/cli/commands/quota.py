@@ -1,4 +1,4 @@
-"""`keelfs quota set|get|list|unset|check`: what directories, users and groups hold and may hold (docs/concepts/quotas.md)."""
+"""`keelfs quota set|get|list|unset|check`: usage and limits of directories, users and groups (docs/concepts/quotas.md)."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from keelfs.core.settings import user_snapshots
 from keelfs.mount_client import MountCalls, calls_for, location_for
 from keelfs.protos import admin_pb2, text_names
 
-#: The number for the default limits of users and groups.
-NEW: Final = 2**32 - 1
+#: The uid or gid under which the default limits of users and groups are stored.
+DEFAULT_ACCOUNT: Final = 2**32 - 1
 KINDS: Final = ("directory", "user", "group")
-#: The headroom that a new exclusive lease needs (metaserver/lease/headroom.py, which is slow to import).
+#: The headroom that a new exclusive lease needs. Copied from metaserver/lease/headroom.py, which is slow to import.
 LEASE_BYTES: Final = 128 << 20
 LEASE_INODES: Final = 24_576
 
@@ -37,7 +37,7 @@ TargetArgument = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class Whose:
+class AccountOptions:
     """The options that select a user or a group instead of the directory."""
 
     heading: ClassVar[str] = "Account"
@@ -48,29 +48,29 @@ class Whose:
     default_group: Annotated[bool, typer.Option("--default-group", help="Groups that own no file yet.")] = False
 
 
-_TRASH = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
-_KEPT = ("bytes", "inodes", "bytes_charged", "inodes_charged")
+_TRASH_FIELDS = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
+_KEPT_FIELDS = ("bytes", "inodes", "bytes_charged", "inodes_charged")
 
 
 def _whole_volume(target: str, admin_at: str) -> InodeLocation:
-    """The location of a target, checked for junctions, for calls that name only the volume of a path."""
+    """Locate `target` for a call that sends only the volume's name. Raises BelowJunction if the path crosses a junction."""
     if (place := place_of(target)).path:
         with closing(calls_for(target, admin_at)) as client:
             junction.require_no_junction(client, place.volume, place.path)
     return place
 
 
-def _account(target: str, whose: Whose, admin_at: str) -> admin_pb2.QuotaAccount:
+def _account(target: str, options: AccountOptions, admin_at: str) -> admin_pb2.QuotaAccount:
     """The account that the options select."""
-    if sum(map(bool, astuple(whose))) > 1:
+    if sum(map(bool, astuple(options))) > 1:
         raise ClientError("name one of --user, --group, --default-user, --default-group", exit_code=ExitCode.USAGE)
-    is_owner = whose.user or whose.group or whose.default_user or whose.default_group
+    is_owner = options.user or options.group or options.default_user or options.default_group
     place = _whole_volume(target, admin_at) if is_owner else place_of(target)
-    if whose.user or whose.default_user:
-        number = NEW if whose.default_user else USERS.number(whose.user)
+    if options.user or options.default_user:
+        number = DEFAULT_ACCOUNT if options.default_user else USERS.number(options.user)
         return admin_pb2.QuotaAccount(volume=place.volume, kind=admin_pb2.QUOTA_KIND_USER, number=number)
-    if whose.group or whose.default_group:
-        number = NEW if whose.default_group else GROUPS.number(whose.group)
+    if options.group or options.default_group:
+        number = DEFAULT_ACCOUNT if options.default_group else GROUPS.number(options.group)
         return admin_pb2.QuotaAccount(volume=place.volume, kind=admin_pb2.QUOTA_KIND_GROUP, number=number)
     return admin_pb2.QuotaAccount(volume=place.volume, number=place.ino, raw_path=place.path)
 
@@ -88,8 +88,8 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
         "files": quota.files,
         "dirs": quota.dirs,
         "limits": fields_of(limits) if limits else None,
-        "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH} if limits else None,
-        "kept": {name: getattr(quota, f"kept_{name}") for name in _KEPT},
+        "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH_FIELDS} if limits else None,
+        "kept": {name: getattr(quota, f"kept_{name}") for name in _KEPT_FIELDS},
         "inherited": quota.inherited,
         "soft_exceeded_since_ns": quota.soft_exceeded_since_ns or None,
         "grace_left_s": quota.grace_left_s if quota.soft_exceeded_since_ns else None,
@@ -97,74 +97,75 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
 
 
 def name_of(quota: admin_pb2.Quota) -> str:
-    """A description of the account's owner for users."""
+    """Return the account's display name: a path, a user or a group."""
     if not quota.kind:
         return os.fsdecode(text_names.read(quota, "path")) or f"inode {quota.number}"
     kind, names = KINDS[quota.kind], USERS if quota.kind == admin_pb2.QUOTA_KIND_USER else GROUPS
-    return f"new {kind}s" if quota.number == NEW else f"{kind} {names.name(quota.number)}"
+    return f"new {kind}s" if quota.number == DEFAULT_ACCOUNT else f"{kind} {names.name(quota.number)}"
 
 
 def grace_text(quota: admin_pb2.Quota) -> str:
-    """The rest of the grace period of an exceeded soft limit."""
+    """Return the remaining grace period as text, or an empty string if no soft limit is exceeded."""
     if not quota.soft_exceeded_since_ns:
         return ""
-    left_s = quota.grace_left_s
-    if left_s > 86400:
-        left_s = round(left_s / 3600) * 3600  # or a week would show as 6 days after its first second
-    return age_text(left_s) if left_s > 0 else "over"
+    remaining_s = quota.grace_left_s
+    if remaining_s > 86400:
+        # Round to hours. Otherwise a week would show as 6 days after its first second.
+        remaining_s = round(remaining_s / 3600) * 3600
+    return age_text(remaining_s) if remaining_s > 0 else "over"
 
 
-def _share(used: int, limit: int) -> str:
+def _percent(used: int, limit: int) -> str:
     return f"{100 * used / limit:.0f}%" if limit else ""
 
 
 def _show(quotas: list[admin_pb2.Quota]) -> None:
     rows = []
-    for one in quotas:
-        limits, inodes = one.limits, one.files + one.dirs
+    for quota in quotas:
+        limits, inodes = quota.limits, quota.files + quota.dirs
         inodes_max = limits.inodes or implied_inodes(limits.bytes)
         rows.append(
             (
-                name_of(one) + (" (default)" if one.inherited else ""),
-                size_text(one.bytes_used),
+                name_of(quota) + (" (default)" if quota.inherited else ""),
+                size_text(quota.bytes_used),
                 size_text(limits.bytes) if limits.bytes else "-",
-                _share(one.bytes_used, limits.bytes),
+                _percent(quota.bytes_used, limits.bytes),
                 size_text(limits.soft_bytes) if limits.soft_bytes else "-",
                 inodes,
                 inodes_max or "-",
-                _share(inodes, inodes_max),
+                _percent(inodes, inodes_max),
                 limits.soft_inodes or "-",
-                grace_text(one),
-                size_text(one.trash_bytes_used) if one.HasField("limits") else "-",
-                size_text(one.trash_bytes_max) if one.trash_bytes_max else "-",
+                grace_text(quota),
+                size_text(quota.trash_bytes_used) if quota.HasField("limits") else "-",
+                size_text(quota.trash_bytes_max) if quota.trash_bytes_max else "-",
             )
         )
     emit_table(
         "", ("whose", "used", "limit", "use", "soft", "inodes", "ilimit", "iuse", "isoft", "grace", "trash", "budget"), rows
     )
-    if kept := [one for one in quotas if one.kept_bytes or one.kept_inodes]:
+    if with_kept_data := [quota for quota in quotas if quota.kept_bytes or quota.kept_inodes]:
         emit_table(
             "kept by snapshots and removed open files",
             ("whose", "size", "counted as used", "inodes", "inodes counted"),
             (
                 (
-                    name_of(one),
-                    size_text(one.kept_bytes),
-                    size_text(one.kept_bytes_charged),
-                    one.kept_inodes,
-                    one.kept_inodes_charged,
+                    name_of(quota),
+                    size_text(quota.kept_bytes),
+                    size_text(quota.kept_bytes_charged),
+                    quota.kept_inodes,
+                    quota.kept_inodes_charged,
                 )
-                for one in kept
+                for quota in with_kept_data
             ),
         )
 
 
 def set_quota(
     target: TargetArgument,
-    whose: Group[Whose],
-    size: Annotated[str, typer.Option("--bytes", help="Largest total size, such as 10GiB; 0 = no limit.")] = "",
+    whose: Group[AccountOptions],
+    size: Annotated[str, typer.Option("--bytes", help="Maximum total size, such as 10GiB; 0 = no limit.")] = "",
     inodes: Annotated[
-        str, typer.Option("--inodes", help="Largest number of files and directories, such as 1M; 0 = as --bytes implies.")
+        str, typer.Option("--inodes", help="Maximum number of files and directories, such as 1M; 0 = derived from --bytes.")
     ] = "",
     soft_size: Annotated[
         str, typer.Option("--soft-bytes", help="Soft limit on the size; it may be exceeded for the grace period.")
@@ -172,10 +173,10 @@ def set_quota(
     soft_inodes: Annotated[str, typer.Option("--soft-inodes", help="Soft limit on the number of files and directories.")] = "",
     grace: Annotated[str, typer.Option("--grace", help="Grace period of the soft limits; 7d if it was never set.")] = "",
     trash_size: Annotated[
-        str, typer.Option("--trash-bytes", help="How much of its removed files the trash keeps; 0 = as much as the quota.")
+        str, typer.Option("--trash-bytes", help="Size of removed files that the trash keeps; 0 = same as the quota.")
     ] = "",
     trash_inodes: Annotated[
-        str, typer.Option("--trash-inodes", help="How many of its removed files the trash keeps; 0 = as many as the quota.")
+        str, typer.Option("--trash-inodes", help="Number of removed files that the trash keeps; 0 = same as the quota.")
     ] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
@@ -184,7 +185,7 @@ def set_quota(
     request = admin_pb2.SetQuotaRequest(account=_account(target, whose, admin_at))
     if not any((size, inodes, soft_size, soft_inodes, grace, trash_size, trash_inodes)):
         raise ClientError(
-            "say what to limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
+            "give a limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
             exit_code=ExitCode.USAGE,
         )
     sizes = {"bytes": size, "soft_bytes": soft_size, "trash_bytes": trash_size}
@@ -199,7 +200,7 @@ def set_quota(
 
 def unset_quota(
     target: TargetArgument,
-    whose: Group[Whose],
+    whose: Group[AccountOptions],
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -209,37 +210,39 @@ def unset_quota(
 
 
 def _change(request: admin_pb2.SetQuotaRequest, target: str, admin_at: str, as_json: bool) -> None:
-    from keelfs.admin_client import asked  # slow to import
+    from keelfs.admin_client import cluster_client  # slow to import
 
-    with asked(target, admin_at) as client:
-        changed = client.set_quota(request)
-        if changed.kind and not request.unset and (count := user_snapshots(client.volume(changed.volume).settings_json)):
+    with cluster_client(target, admin_at) as client:
+        quota = client.set_quota(request)
+        if quota.kind and not request.unset and (count := user_snapshots(client.volume(quota.volume).settings_json)):
             say(
                 f"note: this quota does not count snapshots, and each user may create {count}; "
                 "set quotas on directories too, or run `keelfs volume set --user-snapshots 0`"
             )
     if as_json:
-        emit_json(describe(changed))
+        emit_json(describe(quota))
     else:
-        _show([changed])
-        if not request.unset and (why := _why_no_leases(changed)):
-            say(f"note: {why}, so work on many small files is slower (docs/concepts/quotas.md)")
+        _show([quota])
+        if not request.unset and (reason := _why_no_leases(quota)):
+            say(f"note: {reason}, so work on many small files is slower (docs/concepts/quotas.md)")
 
 
 def _why_no_leases(quota: admin_pb2.Quota) -> str:
-    """How these limits turn exclusive leases off; "" if they do not."""
+    """Return the reason why these limits prevent exclusive leases, or an empty string if they do not."""
     limits = quota.limits
     free_bytes = [limit - quota.bytes_used for limit in (limits.bytes, limits.soft_bytes) if limit]
     free_inodes = [limit - quota.files - quota.dirs for limit in (limits.inodes, limits.soft_inodes) if limit]
     if any(free < LEASE_BYTES for free in free_bytes) or any(free < LEASE_INODES for free in free_inodes):
-        who = "owner" if quota.kind else "tree"
-        return f"with less than {size_text(LEASE_BYTES)} or {LEASE_INODES:,} inodes free, this {who} gets no exclusive leases"
+        subject = "owner" if quota.kind else "tree"
+        return (
+            f"with less than {size_text(LEASE_BYTES)} or {LEASE_INODES:,} inodes free, this {subject} gets no exclusive leases"
+        )
     return ""
 
 
 def get_quota(
     target: TargetArgument,
-    whose: Group[Whose],
+    whose: Group[AccountOptions],
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
@@ -249,12 +252,12 @@ def get_quota(
         if not account.kind:
             place = InodeLocation(account.volume, account.raw_path, account.number)
             _, account.raw_path, account.number = location_for(client, place, target)
-        found = client.quota(account)
+        quota = client.quota(account)
     if as_json:
-        emit_json(describe(found))
+        emit_json(describe(quota))
     else:
-        _show([found])
-        if isinstance(client, MountCalls) and not found.HasField("limits"):
+        _show([quota])
+        if isinstance(client, MountCalls) and not quota.HasField("limits"):
             say("other quotas may apply here; `df` shows the tightest one, and `keelfs quota list` all that you may see")
 
 
@@ -264,14 +267,14 @@ def list_quotas(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List directories, users and groups with limits. Plain users get those that they may see."""
+    """List directories, users and groups with limits. Plain users see only the quotas that they may read."""
     place = _whole_volume(target, admin_at)
     with closing(calls_for(target, admin_at)) as client:
-        found = list(client.quotas(place.volume, everybody=everybody, path=location_for(client, place, target).path))
+        quotas = list(client.quotas(place.volume, everybody=everybody, path=location_for(client, place, target).path))
     if as_json:
-        emit_json([describe(one) for one in found])
-    elif found:
-        _show(found)
+        emit_json([describe(quota) for quota in quotas])
+    elif quotas:
+        _show(quotas)
     else:
         say("no quotas found; a mount or grant of a directory may not show all, but `df` shows the tightest one")
 
@@ -281,18 +284,18 @@ def check_quotas(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Recount all usage while the volume is in use, and compare. Exit code 3: an account is wrong."""
+    """Recount all usage and compare it with the accounts. The volume may be in use. Exit code 3: an account is wrong."""
     from keelfs.admin.fsck.quota_check import recount
-    from keelfs.admin_client import asked
+    from keelfs.admin_client import cluster_client
     from keelfs.base.terminal import byte_progress
 
-    with asked(target, admin_at) as client:
-        found = recount(client, byte_progress)
+    with cluster_client(target, admin_at) as client:
+        report = recount(client, byte_progress)
     if as_json:
-        emit_json(found.describe())
+        emit_json(report.describe())
     else:
-        emit_fields([("log index", found.index), ("accounts", found.accounts), ("wrong", len(found.wrong))])
-        for text in found.wrong:
+        emit_fields([("log index", report.index), ("accounts", report.accounts), ("wrong", len(report.wrong))])
+        for text in report.wrong:
             say(text)
-    if found.wrong:
+    if report.wrong:
         raise typer.Exit(ExitCode.PARTIAL)

@@ -19,7 +19,7 @@ from keelfs.protos import admin_pb2
 
 _PAUSE_MIN_S: Final = 0.1
 _PAUSE_MAX_S: Final = 60.0
-#: Each request walks the tree on the leader, so the command pauses this many times as long.
+#: Each request makes the leader walk the tree, so the command then pauses for this multiple of the request's duration.
 _PAUSE_FACTOR: Final = 5
 
 
@@ -34,7 +34,7 @@ def recall(
     """
     url, path = volume_path(target)
     request = admin_pb2.RecallFilesRequest(volume=url.volume, path=path)
-    reply = _ask(target, admin_at, admin_pb2.RecallFilesRequest(volume=url.volume, path=path, check_all=True))
+    reply = _request_recall(target, admin_at, admin_pb2.RecallFilesRequest(volume=url.volume, path=path, check_all=True))
     if reply.junctions:
         say(f"the recall stops at {counted(reply.junctions, 'junction', 'junctions')}; recall the attached volumes separately")
     if reply.links:
@@ -54,8 +54,8 @@ def recall(
         raise ClientError(f"skipped {skipped} that you may not read; ask the owner", exit_code=ExitCode.DENIED)
 
 
-def _ask(target: str, admin_at: str, request: admin_pb2.RecallFilesRequest) -> admin_pb2.RecallFilesReply:
-    """Make one request. Each has its own connection, because a mount ends the session of a command that pauses."""
+def _request_recall(target: str, admin_at: str, request: admin_pb2.RecallFilesRequest) -> admin_pb2.RecallFilesReply:
+    """Send one request on a new connection, because a mount closes the session of an idle command."""
     with closing(calls_for(target, admin_at)) as client:
         return client.recall_files(request)
 
@@ -65,18 +65,18 @@ def _wait(
 ) -> admin_pb2.RecallFilesReply:
     from keelfs.base.terminal import byte_progress
 
-    pause_s, shown = _PAUSE_MIN_S, 0
+    pause_s, reported_bytes = _PAUSE_MIN_S, 0
     with byte_progress("recalling", reply.bytes) as advance:
         while reply.waiting_bytes > reply.failed_bytes:
             time.sleep(pause_s)
             began_s, had_failed = time.monotonic(), bool(reply.failure)
-            reply = _ask(target, admin_at, request)
+            reply = _request_recall(target, admin_at, request)
             if reply.failure and not had_failed and reply.waiting_bytes > reply.failed_bytes:
                 say(f"the recall is delayed: {reply.failure}")
             pause_s = max(min(1.5 * pause_s, _PAUSE_MAX_S), _PAUSE_FACTOR * (time.monotonic() - began_s))
-            done = reply.bytes - reply.waiting_bytes
-            advance(done - shown, reply.bytes)
-            shown = done
+            recalled_bytes = reply.bytes - reply.waiting_bytes
+            advance(recalled_bytes - reported_bytes, reply.bytes)
+            reported_bytes = recalled_bytes
     return reply
 
 

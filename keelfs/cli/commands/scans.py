@@ -1,4 +1,4 @@
-"""`keelfs find` and `keelfs usage`: the servers read a tree, and the command prints what they send."""
+"""`keelfs find` and `keelfs usage`: the servers scan a tree, and the command prints what they send."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from keelfs.core.snapshots.numbering import split
 from keelfs.mount_client import calls_for
 from keelfs.protos import scan_pb2
 
-_NAMED_MAX: Final = 10
+_LISTED_MAX: Final = 10
 _MEANINGS: Final = {
     BucketPart.LIVE: "files; what clones share counts once",
     BucketPart.TRASH: "kept by the trash on top of that",
@@ -47,29 +47,34 @@ _Directory = Annotated[str, typer.Argument(metavar="PATH", help="A directory on 
 
 
 class _Scan:
-    """Runs a scan, and tells the user what it leaves out."""
+    """Runs a scan, and reports the directories that it skips."""
 
     def __init__(self, target: str, admin_at: str) -> None:
         self._target = target
         self._admin_at = admin_at
-        self._skipped: Counter[bool] = Counter()  # by whether they are junctions
+        self._skipped: Counter[bool] = Counter()  # True counts junctions, False counts unreadable directories
         self._notes: list[str] = []
 
     def pieces(self, request: scan_pb2.ScanRequest) -> Iterator[scan_pb2.ScanPiece]:
-        if split(place_of(self._target).ino)[0]:  # it also refuses a link, and a path that is missing
+        if split(place_of(self._target).ino)[0]:  # looking up the inode also rejects symbolic links and missing paths
             raise ClientError("this command cannot read snapshots; use find(1) or du(1) there", exit_code=ExitCode.USAGE)
         url, request.path = volume_path(self._target)
-        request.volume, was_queued = url.volume, False
+        request.volume = url.volume
+        was_queued = False
         with closing(calls_for(self._target, self._admin_at)) as client:
             for piece in client.scan(request):
                 if piece.is_queued and not was_queued:
                     say("waiting for other scans to end")
                     was_queued = True
-                for one in piece.skipped:
-                    self._skipped[bool(one.volume)] += 1
-                    if self._skipped[bool(one.volume)] <= _NAMED_MAX:
-                        why = f"a junction to volume {one.volume}; run the command there" if one.volume else "permission denied"
-                        say(plain(f"skipped {os.path.join(self._target, os.fsdecode(one.path))}: {why}"))
+                for entry in piece.skipped:
+                    self._skipped[bool(entry.volume)] += 1
+                    if self._skipped[bool(entry.volume)] <= _LISTED_MAX:
+                        reason = (
+                            f"a junction to volume {entry.volume}; run the command there"
+                            if entry.volume
+                            else "permission denied"
+                        )
+                        say(plain(f"skipped {os.path.join(self._target, os.fsdecode(entry.path))}: {reason}"))
                 self._notes += piece.notes
                 yield piece
 
@@ -80,7 +85,7 @@ class _Scan:
         """Print the notes. As find(1) and du(1) do, fail if a directory could not be read."""
         for note in self._notes:
             say(note)
-        if self._skipped[True] > _NAMED_MAX:
+        if self._skipped[True] > _LISTED_MAX:
             say(f"skipped {self._skipped[True]} junctions in all; `keelfs volume junctions` lists them")
         if unreadable := self._skipped[False]:
             raise ClientError(f"the result lacks {counted(unreadable, 'directory', 'directories')} that you may not read")
@@ -95,8 +100,8 @@ def find(
     smaller: Annotated[str | None, typer.Option(metavar="SIZE", help="Smaller than this.")] = None,
     user: Annotated[str | None, typer.Option(help="Owned by this user, a name or a number.")] = None,
     group: Annotated[str | None, typer.Option(help="Owned by this group, a name or a number.")] = None,
-    unmodified: Annotated[str | None, typer.Option(metavar="DURATION", help="Not changed or moved for so long.")] = None,
-    unused: Annotated[str | None, typer.Option(metavar="DURATION", help="Not read, changed or moved for so long.")] = None,
+    unmodified: Annotated[str | None, typer.Option(metavar="DURATION", help="Not changed or moved for this long.")] = None,
+    unused: Annotated[str | None, typer.Option(metavar="DURATION", help="Not read, changed or moved for this long.")] = None,
     null: Annotated[bool, typer.Option("--null", "-0", help="End each path with NUL, for `xargs -0`.")] = False,
     long: Annotated[bool, typer.Option("--long", "-l", help="Add mode, owners, size, and days of change and use.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Write a line of JSON for each file.")] = False,
@@ -114,17 +119,19 @@ def find(
         unmodified_ns=_age_ns(unmodified),
         unused_ns=_age_ns(unused),
     )
-    scan, top, end = _Scan(target, admin_at), os.fsencode(os.path.join(target, "")), b"\0" if null else b"\n"
+    scan = _Scan(target, admin_at)
+    top = os.fsencode(os.path.join(target, ""))
+    terminator = b"\0" if null else b"\n"
     is_text = long or as_json or (sys.stdout.isatty() and not null)
     for piece in scan.pieces(scan_pb2.ScanRequest(find=scan_pb2.FindFiles(conditions=conditions, details=long or as_json))):
-        for found in piece.found:
-            above = top + found.directory
+        for batch in piece.found:
+            directory = top + batch.directory
             if is_text:
-                paths = [os.fsdecode(above + one) for one in found.names.split(b"\0")]
-                lines = map(_json_line if as_json else _long_line, paths, found.details) if found.details else map(plain, paths)
+                paths = [os.fsdecode(directory + file_name) for file_name in batch.names.split(b"\0")]
+                lines = map(_json_line if as_json else _long_line, paths, batch.details) if batch.details else map(plain, paths)
                 sys.stdout.write("\n".join(lines) + "\n")
             else:
-                sys.stdout.buffer.write(above + found.names.replace(b"\0", end + above) + end)
+                sys.stdout.buffer.write(directory + batch.names.replace(b"\0", terminator + directory) + terminator)
         sys.stdout.flush()
     scan.finish()
 
@@ -133,13 +140,14 @@ def _age_ns(text: str | None) -> int | None:
     return None if text is None else parse_age(text) * 10**9
 
 
-def _json_line(path: str, one: scan_pb2.FileDetails) -> str:
-    return json.dumps({"path": path} | {field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields})
+def _json_line(path: str, details: scan_pb2.FileDetails) -> str:
+    return json.dumps({"path": path} | {field.name: getattr(details, field.name) for field in details.DESCRIPTOR.fields})
 
 
-def _long_line(path: str, one: scan_pb2.FileDetails) -> str:
-    days = f"{second_text(one.modified_s)[:10]} {second_text(one.used_s)[:10]}"
-    return f"{stat.filemode(one.mode)} {USERS.name(one.uid):<8} {GROUPS.name(one.gid):<8} {one.size:>12} {days} {plain(path)}"
+def _long_line(path: str, details: scan_pb2.FileDetails) -> str:
+    days = f"{second_text(details.modified_s)[:10]} {second_text(details.used_s)[:10]}"
+    owners = f"{USERS.name(details.uid):<8} {GROUPS.name(details.gid):<8}"
+    return f"{stat.filemode(details.mode)} {owners} {details.size:>12} {days} {plain(path)}"
 
 
 def usage(
@@ -160,44 +168,45 @@ def usage(
         raise ClientError("give only one of --csv and --json", exit_code=ExitCode.USAGE)
     if bucket and by in (UsageBy.AGE, UsageBy.DIRECTORY):
         raise ClientError(f"objects have no {by}; use --bucket with --by user, group or class", exit_code=ExitCode.USAGE)
-    scan, chosen = _Scan(target, admin_at), by or UsageBy.USER
-    request = scan_pb2.ScanRequest(bucket=chosen.grouping) if bucket else scan_pb2.ScanRequest(usage=chosen.grouping)
+    scan, group_by = _Scan(target, admin_at), by or UsageBy.USER
+    request = scan_pb2.ScanRequest(bucket=group_by.grouping) if bucket else scan_pb2.ScanRequest(usage=group_by.grouping)
     cells = [cell for piece in scan.pieces(request) for cell in piece.cells]
-    rows, total = usage_rows.rows(cells, chosen), usage_rows.total(cells)
+    rows, total = usage_rows.rows(cells, group_by), usage_rows.total(cells)
     if bucket and by is UsageBy.CLASS and not (as_json or as_csv):
         rows = [row for row in rows if row.name]  # data outside the bucket has no class, and the table omits it
     if as_json:
-        described = [_fields(row, bucket) for row in rows]
-        emit_json({"by": chosen, "rows": described, "total": _fields(total, bucket)} | scan.omissions())
+        records = [_fields(row, bucket) for row in rows]
+        emit_json({"by": group_by, "rows": records, "total": _fields(total, bucket)} | scan.omissions())
     elif as_csv:
         writer = csv.DictWriter(sys.stdout, list(_fields(total, bucket)), lineterminator="\n")
         writer.writeheader()
         # A spreadsheet would run a directory's name such as =CMD() as a formula.
-        lead = "./" if chosen is UsageBy.DIRECTORY else ""
-        writer.writerows(_fields(row, bucket) | {"name": lead + plain(row.name)} for row in rows)
+        prefix = "./" if group_by is UsageBy.DIRECTORY else ""
+        writer.writerows(_fields(row, bucket) | {"name": prefix + plain(row.name)} for row in rows)
     else:
-        _print_table(_parts(cells) if bucket and by is None else [_shown(row, chosen, bucket) for row in (*rows, total)], total)
+        table = _parts(cells) if bucket and by is None else [_table_row(row, group_by, bucket) for row in (*rows, total)]
+        _print_table(table, total)
         if not bucket and not request.path.strip(b"/"):
             say("clones count in full, and the trash, snapshots and backups not at all; --bucket shows what is stored")
     scan.finish()
 
 
 def _fields(row: UsageRow, bucket: bool) -> dict[str, Any]:
-    """A row for programs (docs/reference/json.md)."""
+    """Return a row for JSON and CSV output (docs/reference/json.md)."""
     fields = {"name": row.name, "id": row.id, "bytes": row.size, "monthly_cost": round(row.cost, 6)}
     if bucket:
         return fields | {f"{part}_bytes": row.by_part[part] for part in BucketPart}
     return fields | {"files": row.files} | {f"unused_{days}d_bytes": row.unused(days) for days in AGES_DAYS if days}
 
 
-def _shown(row: UsageRow, by: UsageBy, bucket: bool) -> dict[str, object]:
-    """A row for people."""
-    shown: dict[str, object] = {"unused for" if by is UsageBy.AGE else by: row.name or "(none)", "size": size_text(row.size)}
+def _table_row(row: UsageRow, by: UsageBy, bucket: bool) -> dict[str, object]:
+    """Return a row for the human-readable table."""
+    columns: dict[str, object] = {"unused for" if by is UsageBy.AGE else by: row.name or "(none)", "size": size_text(row.size)}
     if bucket:
-        shown |= {part: size_text(row.by_part[part]) for part in BucketPart if part not in OUTSIDE_BUCKET}
+        columns |= {part: size_text(row.by_part[part]) for part in BucketPart if part not in OUTSIDE_BUCKET}
     else:
-        shown |= {"files": row.files} | ({} if by is UsageBy.AGE else {"unused for 30 days": size_text(row.unused(30))})
-    return shown | {"monthly cost": f"{row.cost:,.2f}"}
+        columns |= {"files": row.files} | ({} if by is UsageBy.AGE else {"unused for 30 days": size_text(row.unused(30))})
+    return columns | {"monthly cost": f"{row.cost:,.2f}"}
 
 
 def _parts(cells: list[scan_pb2.UsageCell]) -> list[dict[str, object]]:
@@ -208,8 +217,8 @@ def _parts(cells: list[scan_pb2.UsageCell]) -> list[dict[str, object]]:
     lines.append((total, total.size, "the volume's objects"))
     lines += [(parts[part], total.by_part[part], _MEANINGS[part]) for part in OUTSIDE_BUCKET if total.by_part[part]]
     return [
-        {"part": row.name, "size": size_text(size), "monthly cost": f"{row.cost:,.2f}", "what": what}
-        for row, size, what in lines
+        {"part": row.name, "size": size_text(size), "monthly cost": f"{row.cost:,.2f}", "what": meaning}
+        for row, size, meaning in lines
     ]
 
 

@@ -1,4 +1,4 @@
-"""`keelfs server`: run a metadata node, a single one or a cluster's."""
+"""`keelfs server`: run a metadata node, either standalone or in a cluster."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ class LimitOptions:
 
     session_ttl: Annotated[str, typer.Option(help="A client silent for this long loses its session.", show_default="60s")] = ""
     max_sessions: Annotated[
-        str, typer.Option(help="Largest number of sessions; each mount needs one.", show_default="16384")
+        str, typer.Option(help="Maximum number of sessions; each mount needs one.", show_default="16384")
     ] = ""
     delete_delay: Annotated[str, typer.Option(help="Keep deleted data for at least this long.", show_default="30s")] = ""
     changelog_size: Annotated[str, typer.Option(help="Disk space for the changelog; 0 = no changelog.")] = "1GiB"
-    changelog_keep: Annotated[str, typer.Option(help="How long the changelog keeps changes; 0 = only its size counts.")] = "7d"
+    changelog_keep: Annotated[str, typer.Option(help="How long the changelog keeps changes; 0 = no time limit.")] = "7d"
     mirror_retention: Annotated[
         str, typer.Option(help="How long deleted data is kept for a mirror that is offline or behind.")
     ] = "1d"
@@ -102,14 +102,12 @@ class LimitOptions:
 class JobOptions:
     heading: ClassVar[str] = "Background jobs"
 
-    verify_interval: Annotated[
-        str, typer.Option(help="The time in which the nodes of a cluster compare all keys once; 0 = never.")
-    ] = "6h"
+    verify_interval: Annotated[str, typer.Option(help="How often the nodes compare their complete metadata; 0 = never.")] = "6h"
     rehearsal_interval: Annotated[
         str, typer.Option(help="How often the leader rehearses a restore from the backups; 0 = never.")
     ] = "1d"
     copy_rate: Annotated[
-        str, typer.Option(help="On a mirror with its own store: largest copy rate in bytes per second; 0 = no limit.")
+        str, typer.Option(help="On a mirror with its own store: maximum copy rate in bytes per second; 0 = no limit.")
     ] = "0"
 
     def applied_to(self, config: ServerConfig) -> ServerConfig:
@@ -167,7 +165,7 @@ def server(
 
 
 def _with_own_certificates(config: ServerConfig) -> ServerConfig:
-    """Give a single server on loopback certificates of the user's own CA, unless it has others."""
+    """Configure certificates from the user's own CA for a standalone server on loopback that has no TLS settings."""
     hosts = [split_address(name, address)[0] for name, address in (("listen", config.listen), ("admin", config.admin))]
     if config.tls is not None or config.insecure or config.name or not all(map(is_loopback, hosts)):
         return config
@@ -182,8 +180,8 @@ def _renewing(config: ServerConfig) -> contextlib.AbstractContextManager[None]:
     return renewing(Path(config.tls.cert).absolute())
 
 
-def _tell_clients(config: ServerConfig, addresses: ServedAddresses) -> None:
-    """Save which certificate later commands of this user need for this server."""
+def _record_client_certificate(config: ServerConfig, addresses: ServedAddresses) -> None:
+    """Record which certificate this user's later commands need for this server."""
     served = (addresses.listen, addresses.admin)
     if config.tls is not None and (note := own_certificates.note_for(config.tls.ca)) is not None:
         own_certificates.remember(served, note)
@@ -215,49 +213,49 @@ def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:
 
 
 def _serve(config: ServerConfig, ready: ReadyPipe, metrics: str) -> int:
-    """Run the server until it ends, and return its exit code. Raises ServerError."""
+    """Run the server until it stops, and return its exit code. Raises ServerError."""
     from keelfs.admin.node.bucket_keys import BucketKeys
     from keelfs.admin.node.group_servers import GroupServers
     from keelfs.metaserver.server import serve
 
     groups = GroupServers(config, sys.argv[1:], metrics, ready)
-    measured = _metrics(metrics, lambda: config.group == 1 and groups.is_missed())
+    serving_metrics = _metrics(metrics, lambda: config.group == 1 and groups.is_missed())
 
     @contextlib.asynccontextmanager
-    async def beside(node: Server) -> AsyncIterator[None]:
-        async with measured(node), groups.beside(node) if config.group == 1 else contextlib.nullcontext():
+    async def side_services(node: Server) -> AsyncIterator[None]:
+        async with serving_metrics(node), groups.beside(node) if config.group == 1 else contextlib.nullcontext():
             yield
 
-    def serving(addresses: ServedAddresses) -> None:
-        _tell_clients(config, addresses)
+    def on_serving(addresses: ServedAddresses) -> None:
+        _record_client_certificate(config, addresses)
         if config.group != 1 or not groups.has_further:
             ready.tell()
 
     with contextlib.closing(groups):
-        return serve(replace(config, buckets=BucketKeys(settings().key_source())), serving, beside)
+        return serve(replace(config, buckets=BucketKeys(settings().key_source())), on_serving, side_services)
 
 
-def configured(data: Path, given: dict[str, str], insecure: bool | None) -> ServerConfig:
-    """The server's configuration. Options have priority, then the directory's node.json, then the settings.
+def configured(data: Path, options: dict[str, str], insecure: bool | None) -> ServerConfig:
+    """Build the server's configuration. Options take priority, then the directory's node.json, then the site's settings.
 
-    `given`: the flags by their names in node.json, "" = not given. Raises ClientError.
+    `options` is keyed by the field names of node.json, and an empty value means "not given". Raises ClientError.
     """
     from keelfs.admin.node import node_settings
     from keelfs.admin.node.node_directory import config_of, require_finished
 
     require_finished(data)
-    known = node_settings.read(data)
+    defaults = node_settings.read(data)
     site = settings()
-    if known is None:
-        known = node_settings.NodeSettings(name="", listen=site.listen, admin=site.admin, peer="")
-    elif given["listen"] and not given["admin"] and not known.advertise_admin:
-        known = replace(known, admin="")  # the port after
-    flags: dict[str, Any] = {key: value for key, value in given.items() if value}
+    if defaults is None:
+        defaults = node_settings.NodeSettings(name="", listen=site.listen, admin=site.admin, peer="")
+    elif options["listen"] and not options["admin"] and not defaults.advertise_admin:
+        defaults = replace(defaults, admin="")  # derive the admin port from the new --listen
+    flags: dict[str, Any] = {key: value for key, value in options.items() if value}
     if insecure is not None:
         flags["insecure"] = insecure
-    wanted = replace(known, **flags)
-    tls = [wanted.tls_ca, wanted.tls_cert, wanted.tls_key]
+    merged = replace(defaults, **flags)
+    tls = [merged.tls_ca, merged.tls_cert, merged.tls_key]
     if any(tls) and not all(tls):
         raise ClientError("--tls-ca, --tls-cert and --tls-key belong together: give all three", exit_code=ExitCode.USAGE)
-    address = parse_address(wanted.listen)
-    return config_of(data, replace(wanted, listen=str(address), admin=wanted.admin or admin_address(address)))
+    address = parse_address(merged.listen)
+    return config_of(data, replace(merged, listen=str(address), admin=merged.admin or admin_address(address)))

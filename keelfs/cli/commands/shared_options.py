@@ -1,4 +1,4 @@
-"""Arguments and options that many commands have."""
+"""Arguments and options that many commands share."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from keelfs.base.log import configure_logs
 from keelfs.config.settings import settings
 
 
-def _require_dashboard(wanted: bool) -> bool:
-    """Check that the dashboard is installed, if wanted. Otherwise it would fail again and again in the background."""
-    if wanted:
+def _require_dashboard(is_requested: bool) -> bool:
+    """Fail early if --dashboard is given but the dashboard is not installed. It would keep crashing in the background."""
+    if is_requested:
         extras.require("dashboard")
-    return wanted
+    return is_requested
 
 
 ServerArgument = Annotated[
@@ -49,13 +49,13 @@ GroupsOption = Annotated[
     int, typer.Option(min=1, max=64, help="Number of Raft groups. Each is a process on every node, and needs three ports.")
 ]
 GroupOption = Annotated[int | None, typer.Option(min=1, help="Only this Raft group.", show_default="all")]
-CrossOption = Annotated[bool, typer.Option("--cross-junctions", help="Go on in the volumes that are attached below the path.")]
+CrossOption = Annotated[bool, typer.Option("--cross-junctions", help="Include the volumes that are attached below the path.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 
 
 @dataclass(frozen=True, slots=True)
 class LogOptions:
-    """The options of commands that keep running."""
+    """The logging options of long-running commands."""
 
     heading: ClassVar[str] = "Logging"
 

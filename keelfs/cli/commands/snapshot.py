@@ -39,18 +39,18 @@ _HoldArgument = Annotated[str, typer.Argument(metavar="HOLD", help="The name of 
 
 
 @contextlib.contextmanager
-def explained(target: str, doing: str) -> Iterator[None]:
-    """Turn an FsError into a ClientError, in which `doing` follows "cannot"."""
+def explained(target: str, action: str) -> Iterator[None]:
+    """Translate an FsError into a ClientError that reads "cannot ACTION of TARGET: REASON"; keep its errno."""
     try:
         yield
     except FsError as error:
         code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
-        why = (error.errno == errno.ENOENT and link_advice(target)) or error.detail or os.strerror(error.errno)
-        raise ClientError(f"cannot {doing} of {target}: {why}", exit_code=code, errno=error.errno) from error
+        reason = (error.errno == errno.ENOENT and link_advice(target)) or error.detail or os.strerror(error.errno)
+        raise ClientError(f"cannot {action} of {target}: {reason}", exit_code=code, errno=error.errno) from error
 
 
-def with_snapshots(target: str, doing: str, work: Callable[[Snapshots], Awaitable[T]]) -> T:
-    """Work on the snapshots at a path or URL as this process's user. Raises ClientError."""
+def with_snapshots(target: str, action: str, work: Callable[[Snapshots], Awaitable[T]]) -> T:
+    """Run `work` on the snapshots at a path or URL, as this process's user. Raises ClientError."""
     url, path = volume_path(target)
     path = path.strip(b"/")
 
@@ -61,64 +61,71 @@ def with_snapshots(target: str, doing: str, work: Callable[[Snapshots], Awaitabl
         finally:
             await meta.close()
 
-    with explained(target, doing):
+    with explained(target, action):
         return asyncio.run(run())
 
 
 def create(target: PathArgument, name: _NameArgument, cross: CrossOption = False, as_json: JsonOption = False) -> None:
-    """Keep a directory tree as it is now, without copying it."""
+    """Create a read-only snapshot of a directory tree, without copying data."""
 
-    async def work(at: Snapshots) -> bool:
+    async def work(snapshots: Snapshots) -> bool:
         """Create the snapshot, and return whether the volume has junctions."""
-        await at.create(os.fsencode(name))
+        await snapshots.create(os.fsencode(name))
         with contextlib.suppress(FsError):
-            return bool(await at.meta.read(pb.Request(getxattr=pb.GetXattr(ino=at.meta.root, name=ANY_JUNCTIONS))))
+            return bool(
+                await snapshots.meta.read(pb.Request(getxattr=pb.GetXattr(ino=snapshots.meta.root, name=ANY_JUNCTIONS)))
+            )
         return False
 
-    further = _attached(target, cross=True) if cross else {}
+    attached_volumes = _attached(target, cross=True) if cross else {}
     has_junctions = with_snapshots(target, f"create the snapshot {name}", work)
-    _tell(target, name, f"is created; read it in {os.path.join(target, '.snapshots', name)}", as_json)
-    for url, shown in further.items():
+    _report(target, name, f"is created; read it in {os.path.join(target, '.snapshots', name)}", as_json)
+    for url, display_path in attached_volumes.items():
         with_snapshots(url, f"create the snapshot {name}", work)
-        say(f"the snapshot {name} of {shown} is created, at a moment of its own")
+        say(f"the snapshot {name} of {display_path} is created, at a slightly later moment")
     if has_junctions and not cross:
         _attached(target, cross=False)
 
 
 def _attached(target: str, *, cross: bool) -> dict[str, str]:
-    """The volumes below a directory as targets, and their paths. Without `cross`, tell that the snapshot stops at them."""
+    """Return the volumes attached below a directory, as a map from a command target to the path to display.
+
+    Without `cross`, also report that the snapshot stops at their junctions.
+    """
     url, path = volume_path(target)
     try:
         with contextlib.closing(calls_for(target)) as client:
-            found = junction.reached(client, url.volume, path) if cross else junction.own(client, url.volume, path)
+            junctions = junction.reachable(client, url.volume, path) if cross else junction.direct(client, url.volume, path)
     except ClientError:
         if cross:
             raise
         say("the snapshot stops at any junctions below the directory; only the admin port can list them")
         return {}
-    junction.say_stops("the snapshot", [] if cross else found)
-    paths = {one: os.path.join(target, one.path) for one in found}
-    return {path if isinstance(client, MountCalls) else junction.root_of(url, one): path for one, path in paths.items()}
+    junction.report_skipped("the snapshot", [] if cross else junctions)
+    paths = {attached: os.path.join(target, attached.path) for attached in junctions}
+    return {
+        path if isinstance(client, MountCalls) else junction.root_of(url, attached): path for attached, path in paths.items()
+    }
 
 
 def list_snapshots(
     target: PathArgument = ".",
-    exact: Annotated[bool, typer.Option("--exact", help="Count all that deleting frees, however long it takes.")] = False,
+    exact: Annotated[bool, typer.Option("--exact", help="Compute exactly what a deletion would free. May be slow.")] = False,
     recursive: Annotated[bool, typer.Option("--recursive", help="Include all directories below it. Needs root.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """List the snapshots of a directory, and those of removed directories below it."""
-    found = with_snapshots(
-        target, "list the snapshots", lambda at: at.all(sys.maxsize if exact else COUNTS, recursive=recursive)
+    listing = with_snapshots(
+        target, "list the snapshots", lambda snapshots: snapshots.all(sys.maxsize if exact else COUNTS, recursive=recursive)
     )
     if as_json:
-        emit_json([asdict(one) for one in found])
+        emit_json([asdict(snapshot) for snapshot in listing])
     else:
-        place = "directory" if recursive else "was at"
-        emit_table("", ("name", "created (UTC)", "size", "deleting frees", "holds", "period", place), map(_row, found))
-        if not found:
-            others = "above" if recursive else "above or below"
-            say(link_advice(target) or f"{target} has no snapshots of its own; directories {others} it may have some")
+        path_column = "directory" if recursive else "was at"
+        emit_table("", ("name", "created (UTC)", "size", "deleting frees", "holds", "period", path_column), map(_row, listing))
+        if not listing:
+            direction = "above" if recursive else "above or below"
+            say(link_advice(target) or f"{target} has no snapshots of its own; directories {direction} it may have some")
 
 
 def diff(
@@ -130,32 +137,34 @@ def diff(
     as_json: JsonOption = False,
 ) -> None:
     """Show the paths that were added (+), removed (-) or modified (M) since a snapshot."""
-    later = None if new is None else os.fsencode(new)
-    found = with_snapshots(target, "compare the snapshots", lambda at: snapshot_diff.diff(at, os.fsencode(old), later))
+    new_name = None if new is None else os.fsencode(new)
+    entries = with_snapshots(
+        target, "compare the snapshots", lambda snapshots: snapshot_diff.diff(snapshots, os.fsencode(old), new_name)
+    )
     if as_json:
-        emit_json([one._asdict() for one in found])
+        emit_json([entry._asdict() for entry in entries])
         return
     signs = {"added": "+", "removed": "-", "modified": "M"}
-    for one in found:
-        show(f"{signs[one.change]} {one.path}{'/' * one.is_dir}")
+    for entry in entries:
+        show(f"{signs[entry.change]} {entry.path}{'/' * entry.is_dir}")
     if new is None:
         say("changes made during the comparison may be missing; compare two snapshots for an exact answer")
 
 
 def delete(target: PathArgument, name: _NameArgument, as_json: JsonOption = False) -> None:
-    """Delete a snapshot, and free the data that only it keeps."""
+    """Delete a snapshot, and free the data that nothing else uses."""
 
-    async def work(at: Snapshots) -> SnapshotDetails:
-        details = await at.details(os.fsencode(name))
-        await at.delete(os.fsencode(name))
+    async def work(snapshots: Snapshots) -> SnapshotDetails:
+        details = await snapshots.details(os.fsencode(name))
+        await snapshots.delete(os.fsencode(name))
         return details
 
     deleted = with_snapshots(target, f"delete the snapshot {name}", work)
-    _tell(target, name, f"is deleted; {freed_text(deleted)}", as_json)
+    _report(target, name, f"is deleted; {freed_text(deleted)}", as_json)
 
 
 def freed_text(deleted: SnapshotDetails | None) -> str:
-    """Say what the deletion of a snapshot frees. None: that is unknown."""
+    """Describe the space that deleting a snapshot frees. `deleted` is None if the snapshot's details are unknown."""
     others = "files, the trash, other snapshots or backups"
     if deleted is None or (deleted.frees_more and not deleted.frees):
         return f"data that it shared with {others} stays in the store"
@@ -167,20 +176,21 @@ def freed_text(deleted: SnapshotDetails | None) -> str:
 
 def hold(target: PathArgument, name: _NameArgument, label: _HoldArgument = "keep", as_json: JsonOption = False) -> None:
     """Protect a snapshot from deletion."""
-    with_snapshots(target, f"hold the snapshot {name}", lambda at: at.hold(os.fsencode(name), label))
-    _tell(target, name, f"has the hold {label}", as_json)
+    with_snapshots(target, f"hold the snapshot {name}", lambda snapshots: snapshots.hold(os.fsencode(name), label))
+    _report(target, name, f"has the hold {label}", as_json)
 
 
 def release(target: PathArgument, name: _NameArgument, label: _HoldArgument = "keep", as_json: JsonOption = False) -> None:
     """Remove a hold from a snapshot."""
 
-    async def work(at: Snapshots) -> None:
-        if label not in (holds := (await at.find(os.fsencode(name))).holds):
+    async def work(snapshots: Snapshots) -> None:
+        holds = (await snapshots.find(os.fsencode(name))).holds
+        if label not in holds:
             raise FsError(errno.ENOENT, f"it has no hold {label}; its holds: {', '.join(holds) or 'none'}")
-        await at.hold(os.fsencode(name), label, release=True)
+        await snapshots.hold(os.fsencode(name), label, release=True)
 
     with_snapshots(target, f"release the snapshot {name}", work)
-    _tell(target, name, f"no longer has the hold {label}", as_json)
+    _report(target, name, f"no longer has the hold {label}", as_json)
 
 
 def schedule(
@@ -188,7 +198,7 @@ def schedule(
     hourly: Annotated[int | None, typer.Option(min=0, metavar="N", help="Keep this many hourly snapshots.")] = None,
     daily: Annotated[int | None, typer.Option(min=0, metavar="N", help="Keep this many daily snapshots.")] = None,
     weekly: Annotated[int | None, typer.Option(min=0, metavar="N", help="Keep this many weekly snapshots.")] = None,
-    off: Annotated[bool, typer.Option("--off", help="End the schedule. Its snapshots stay.")] = False,
+    off: Annotated[bool, typer.Option("--off", help="Turn the schedule off, but keep its snapshots.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show or replace the schedule by which the service creates and deletes snapshots."""
@@ -196,28 +206,36 @@ def schedule(
         raise ClientError("--off ends the schedule, so it takes no counts", exit_code=ExitCode.USAGE)
     is_change = off or any(count is not None for count in (hourly, daily, weekly))
 
-    async def work(at: Snapshots) -> dict[str, int]:
+    async def work(snapshots: Snapshots) -> dict[str, int]:
         if is_change:
-            await at.set_schedule(hourly or 0, daily or 0, weekly or 0)
-        return await at.schedule()
+            await snapshots.set_schedule(hourly or 0, daily or 0, weekly or 0)
+        return await snapshots.schedule()
 
-    kept = with_snapshots(target, "change the schedule" if is_change else "read the schedule", work)
-    counts = ", ".join(f"{count} {period}" for period, count in kept.items() if count)
+    retention = with_snapshots(target, "change the schedule" if is_change else "read the schedule", work)
+    counts = ", ".join(f"{count} {period}" for period, count in retention.items() if count)
     if as_json:
-        emit_json({"path": target, **kept})
+        emit_json({"path": target, **retention})
     else:
         text = f"the schedule of {target} keeps these snapshots: {counts}" if counts else f"{target} has no schedule"
         (say if is_change else show)(text)
 
 
-def _row(one: SnapshotDetails) -> tuple[str, ...]:
-    created = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(one.created_ns // 10**9))
-    frees = "at least " * one.frees_more + size_text(one.frees)
-    return one.name, created, size_text(one.size), frees, ", ".join(one.holds), one.period, one.former_path
+def _row(snapshot: SnapshotDetails) -> tuple[str, ...]:
+    created = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(snapshot.created_ns // 10**9))
+    frees = "at least " * snapshot.frees_more + size_text(snapshot.frees)
+    return (
+        snapshot.name,
+        created,
+        size_text(snapshot.size),
+        frees,
+        ", ".join(snapshot.holds),
+        snapshot.period,
+        snapshot.former_path,
+    )
 
 
-def _tell(target: str, name: str, what: str, as_json: bool) -> None:
+def _report(target: str, name: str, outcome: str, as_json: bool) -> None:
     if as_json:
         emit_json({"path": target, "name": name})
     else:
-        say(f"the snapshot {name} of {target} {what}")
+        say(f"the snapshot {name} of {target} {outcome}")

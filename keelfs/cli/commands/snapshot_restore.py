@@ -36,34 +36,38 @@ def restore(
         bool, typer.Option("--as-root", hidden=True)
     ] = False,  # for the server, which restores for the dashboard
 ) -> None:
-    """Put files or a whole directory back as a snapshot has them, without copying data.
+    """Restore files or a whole directory from a snapshot, without copying data.
 
-    In place, it also removes what the snapshot lacks. Before it replaces or removes anything, it creates another snapshot."""
+    Without --to, this also removes files that the snapshot lacks. It creates an undo snapshot before it replaces or removes
+    anything.
+    """
     with explained(target, f"restore the snapshot {name}"):
-        done = asyncio.run(_restore(target, name, files or [], to, pb.Cred() if as_root else own_cred()))
+        outcome = asyncio.run(_restore(target, name, files or [], to, pb.Cred() if as_root else own_cred()))
     if as_json:
-        emit_json(done._asdict())
+        emit_json(outcome._asdict())
     elif to is not None:
         say(f"{to} is restored from the snapshot {name}")
     else:
-        undo = f"; the snapshot {done.undo} has the state before" if done.undo else ""
-        say(f"{done.restored} restored and {done.removed} removed in {target}{undo}")
-        if done.undo:
+        undo = f"; the snapshot {outcome.undo} has the previous state" if outcome.undo else ""
+        say(f"{outcome.restored} restored and {outcome.removed} removed in {target}{undo}")
+        if outcome.undo:
             say("warning: programs that have a replaced file open must open it again")
-    for line in done.warnings:
+    for line in outcome.warnings:
         say(f"warning: {line}")
 
 
 async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred) -> RestoredFiles:
-    (url, path), (other, place) = volume_path(target), volume_path(to or target)
-    if other.volume != url.volume or not set(other.addresses) & set(url.addresses):
+    url, path = volume_path(target)
+    to_url, to_path = volume_path(to or target)
+    if to_url.volume != url.volume or not set(to_url.addresses) & set(url.addresses):
         raise FsError(errno.EXDEV, f"{to} is in another volume; copy from .snapshots with cp")
-    path, place = path.strip(b"/"), place.strip(b"/")
-    common = replace(url, subdir=os.path.commonpath([path, place]))  # a grant may allow no more
+    path, to_path = path.strip(b"/"), to_path.strip(b"/")
+    # Attach no higher in the tree than necessary, because a grant may cover only a subdirectory.
+    common = replace(url, subdir=os.path.commonpath([path, to_path]))
     meta, top = await attach_nearest(target, common, "snapshot restore")
     try:
-        below = None if to is None else place[len(top) :]
-        wanted = FileRestoreOptions(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], below)
-        return await snapshot_restore.restore(meta, cred, wanted)
+        destination = None if to is None else to_path[len(top) :]
+        options = FileRestoreOptions(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], destination)
+        return await snapshot_restore.restore(meta, cred, options)
     finally:
         await meta.close()

@@ -41,13 +41,19 @@ def describe(view: ClusterView, verdict: HealthVerdict, reply: admin_pb2.StatusR
 
 def describe_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int, admin_pb2.StatusReply]) -> dict[str, Any]:
     """The whole status of a cluster with several Raft groups as JSON."""
-    groups = [{"group": one.group} | describe(one, judge(one), replies.get(one.group)) for one in view.groups]
+    groups = [
+        {"group": group_view.group} | describe(group_view, judge(group_view), replies.get(group_view.group))
+        for group_view in view.groups
+    ]
     return describe(view, verdict, replies.get(view.group)) | {"groups": groups}
 
 
 def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]:
     """The health of a cluster as JSON (schema in docs/reference/json.md)."""
-    groups = [{"group": one.group} | describe_health(one, judge(one)) for one in view.others and view.groups]
+    groups = [
+        {"group": group_view.group} | describe_health(group_view, judge(group_view))
+        for group_view in view.others and view.groups
+    ]
     return {
         "cluster_id": view.cluster_id,
         "health": verdict.level.value,
@@ -55,44 +61,46 @@ def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]
         "term": view.term,
         "quorum": view.quorum,
         "may_lose": verdict.may_lose,
-        "problems": [asdict(one) for one in verdict.problems],
-        "warnings": [asdict(one) for one in verdict.warnings],
-        "cas": [one._asdict() for one in view.cas],
-        "backups": [asdict(one) for one in view.every_backup],
+        "problems": [asdict(problem) for problem in verdict.problems],
+        "warnings": [asdict(warning) for warning in verdict.warnings],
+        "cas": [ca._asdict() for ca in view.cas],
+        "backups": [asdict(backup) for backup in view.every_backup],
     } | ({"groups": groups} if groups else {})
 
 
 def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
     return fields_of(reply, "sessions_by_ca", "group", "catalog_behind_ms", "mirrors", "evidence") | {
-        "soft_exceeded": [quota.describe(one) for one in reply.soft_exceeded],
+        "soft_exceeded": [quota.describe(account) for account in reply.soft_exceeded],
         "backup": fields_of(reply.backup) if reply.HasField("backup") else None,
-        "stalls": [fields_of(one.stall) | {"age_s": one.age_s} for one in reply.stalls],
+        "stalls": [fields_of(record.stall) | {"age_s": record.age_s} for record in reply.stalls],
     }
 
 
 def _leases_text(reply: admin_pb2.StatusReply) -> str:
-    held = f"{counted(reply.directories_leased, 'directory', 'directories')} held exclusively; {reply.leases_recalled} recalled"
-    held = f"{counted(reply.inodes_shared, 'inode', 'inodes')} shared; {held}"
-    if not reply.slowest_recall_client:  # no recall has ended yet
-        return held
-    return f"{held}, the slowest in {reply.slowest_recall_ms} ms from {reply.slowest_recall_client}"
+    exclusive = counted(reply.directories_leased, "directory", "directories")
+    shared = counted(reply.inodes_shared, "inode", "inodes")
+    text = f"{shared} shared; {exclusive} held exclusively; {reply.leases_recalled} recalled"
+    if not reply.slowest_recall_client:  # no recall has completed yet
+        return text
+    return f"{text}, the slowest in {reply.slowest_recall_ms} ms from {reply.slowest_recall_client}"
 
 
-def _certificate_text(one: admin_pb2.StatusReply | admin_pb2.SessionStatus) -> str:
-    return f"{'expires soon, on' if one.certificate_expiring else 'valid until'} {date(one.certificate_expires_s)} ({one.ca})"
+def _certificate_text(owner: admin_pb2.StatusReply | admin_pb2.SessionStatus) -> str:
+    validity = "expires soon, on" if owner.certificate_expiring else "valid until"
+    return f"{validity} {date(owner.certificate_expires_s)} ({owner.ca})"
 
 
 def _show_certificates(reply: admin_pb2.StatusReply) -> None:
-    """Print the sessions whose certificate expires soon or is of another CA than the node's."""
-    notable = [one for one in reply.sessions if one.certificate_expiring or one.ca not in ("", reply.ca)]
+    """Print the sessions whose certificate expires soon or was issued by a different CA than the node's."""
+    notable = [session for session in reply.sessions if session.certificate_expiring or session.ca not in ("", reply.ca)]
     if notable:
-        rows = ((s.session, s.identity, _certificate_text(s)) for s in notable[:_SESSIONS_SHOWN])
+        rows = ((session.session, session.identity, _certificate_text(session)) for session in notable[:_SESSIONS_SHOWN])
         emit_table("", ("session", "identity", "certificate"), rows)
-        _tell_rest(len(notable))
+        _show_omitted_count(len(notable))
 
 
-def _tell_rest(sessions: int) -> None:
+def _show_omitted_count(sessions: int) -> None:
     if sessions > _SESSIONS_SHOWN:
         show(f"and {counted(sessions - _SESSIONS_SHOWN, 'more session', 'more sessions')}; --json lists all")
 
@@ -100,7 +108,7 @@ def _tell_rest(sessions: int) -> None:
 def _show_damage(reply: admin_pb2.StatusReply) -> None:
     if not reply.quarantines:
         return
-    rows = [(one.volume, time_text(one.since_ns), one.reason) for one in reply.quarantines]
+    rows = [(quarantine.volume, time_text(quarantine.since_ns), quarantine.reason) for quarantine in reply.quarantines]
     emit_table("", ("damaged and read-only", "since", "what failed"), rows)
 
 
@@ -108,10 +116,10 @@ def _show_overheads(overheads: Sequence[admin_pb2.Overhead]) -> None:
     """Print the volumes that store several times their live data."""
     rows = []
     for overhead in overheads:
-        place = overhead.path.decode("utf-8", "backslashreplace") or f"inode {overhead.directory}"
+        directory = overhead.path.decode("utf-8", "backslashreplace") or f"inode {overhead.directory}"
         sizes = map(size_text, (overhead.live_bytes, overhead.trash_bytes, overhead.snapshot_bytes))
         rows.append(
-            (overhead.volume, *sizes, f"{place} ({size_text(overhead.directory_bytes)})" if overhead.directory else "?")
+            (overhead.volume, *sizes, f"{directory} ({size_text(overhead.directory_bytes)})" if overhead.directory else "?")
         )
     if rows:
         emit_table("", ("stores several times its live data", "live", "trash", "snapshots and backups", "largely from"), rows)
@@ -134,10 +142,12 @@ def status(
     """Show the health of a server or cluster, its nodes and its mounts."""
     addresses = server_admin_addresses(server, admin_at)
     try:
-        view = _look(addresses, server)
+        view = _query_cluster(addresses, server)
     except ClientError as error:
-        if as_json and error.exit_code == ExitCode.UNAVAILABLE:  # refused credentials say nothing about the health
-            health = describe_health(view := cluster_view.silence(addresses), judge(view))
+        # Rejected credentials do not mean that the cluster is down.
+        if as_json and error.exit_code == ExitCode.UNAVAILABLE:
+            view = cluster_view.silence(addresses)
+            health = describe_health(view, judge(view))
             emit_json(health if check else health | {"nodes": [], "server": None})
         raise
     verdict = judge(view)
@@ -148,15 +158,18 @@ def status(
             _show_health(view, verdict)
         raise typer.Exit(verdict.exit_code)
     if view.others:
-        replies = _ask_groups(view, server)
+        replies = _group_statuses(view, server)
         if as_json:
             emit_json(describe_groups(view, verdict, replies))
         else:
             _show_groups(view, verdict, replies)
         return
-    answering = {node.admin for node in view.nodes if node.answers}  # asking another one first could cost a long timeout
+    # Trying an unreachable node first could cost a long timeout.
+    answering = {node.admin for node in view.nodes if node.answers}
     leading = {node.admin for node in view.nodes if node.name == view.leader}  # only the leader knows the sessions
-    with admin(sorted(addresses, key=lambda at: (at not in answering, at not in leading)), target=server) as client:
+    with admin(
+        sorted(addresses, key=lambda address: (address not in answering, address not in leading)), target=server
+    ) as client:
         reply = client.status()
     if as_json:
         emit_json(describe(view, verdict, reply))
@@ -164,7 +177,7 @@ def status(
     _show_health(view, verdict)
     if reply.name:
         emit_table("", _NODE_COLUMNS, (_row(node, verdict) for node in view.nodes))
-    _tell_format(view.nodes)
+    _show_format_hint(view.nodes)
     _show_backups(view.every_backup)
     _show_cas(view.cas)
     show_server(reply)
@@ -173,47 +186,50 @@ def status(
             show(f"only the leader lists the mounts; see them with: keelfs status {node.client}")
 
 
-def _look(addresses: Sequence[str], server: str) -> ClusterView:
-    """Ask all nodes. A new leader needs a moment to read its backups and to hear from its mirrors, so wait for that."""
+def _query_cluster(addresses: Sequence[str], server: str) -> ClusterView:
+    """Query all nodes. Retry briefly while a new leader has not yet read its backups or heard from its mirrors."""
     until_s = time.monotonic() + cluster_view.DEADLINE_S
     while True:
-        view = cluster_view.look_at_groups(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server))
+        view = cluster_view.look_at_groups(addresses, lambda address: admin(address, cluster_view.DEADLINE_S, target=server))
         if time.monotonic() > until_s or all(problem.kind is not ProblemKind.UNCONFIRMED for problem in judge(view).problems):
             return view
         time.sleep(cluster_view.DEADLINE_S / 10)
 
 
-def _ask_groups(view: ClusterView, server: str) -> dict[int, admin_pb2.StatusReply]:
-    """The status of each Raft group, from its leader if it has one: only leaders know the sessions."""
-    addresses = {one.group: one.leader_first for one in view.groups if one.nodes}
+def _group_statuses(view: ClusterView, server: str) -> dict[int, admin_pb2.StatusReply]:
+    """Return the status of each Raft group, preferably from its leader, because only leaders know the sessions."""
+    addresses = {group_view.group: group_view.leader_first for group_view in view.groups if group_view.nodes}
 
     def ask(number: int) -> admin_pb2.StatusReply:
         with admin(addresses[number], target=server) as client:
             return client.status()
 
-    found = all_groups.ask(addresses, ask)
-    for note in found.notes():
+    gathered = all_groups.ask(addresses, ask)
+    for note in gathered.notes():
         say(note)
-    return found.value
+    return gathered.value
 
 
 def _show_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int, admin_pb2.StatusReply]) -> None:
     _show_health(view, verdict)
     columns = ("group", "health", "leader", "voters", "mounts", "inodes", "metadata", "memory")
-    emit_table("", columns, (_group_row(one, replies.get(one.group)) for one in view.groups))
-    if any(one.name for one in replies.values()):
+    emit_table("", columns, (_group_row(group_view, replies.get(group_view.group)) for group_view in view.groups))
+    if any(reply.name for reply in replies.values()):
         emit_table(
-            "", ("group", *_NODE_COLUMNS), ((one.group, *_row(node, judge(one))) for one in view.groups for node in one.nodes)
+            "",
+            ("group", *_NODE_COLUMNS),
+            ((group_view.group, *_row(node, judge(group_view))) for group_view in view.groups for node in group_view.nodes),
         )
-    _tell_format([node for one in view.groups for node in one.nodes])
+    _show_format_hint([node for group_view in view.groups for node in group_view.nodes])
     _show_backups(view.every_backup)
     _show_cas(_cas_of(view.groups))
-    joined = admin_pb2.StatusReply()
+    merged = admin_pb2.StatusReply()
     for reply in replies.values():
-        joined.MergeFrom(reply)  # it appends to the lists
-    joined.refusals.update(sum((Counter(dict(one.refusals)) for one in replies.values()), Counter[str]()))
-    emit_fields((*((("cluster", view.cluster_id),) if view.cluster_id else ()), *_troubles(joined)))
-    _show_lists(joined)
+        merged.MergeFrom(reply)  # this concatenates the repeated fields
+    merged.refusals.update(sum((Counter(dict(reply.refusals)) for reply in replies.values()), Counter[str]()))
+    cluster_fields = [("cluster", view.cluster_id)] if view.cluster_id else []
+    emit_fields((*cluster_fields, *_lost_store_fields(merged)))
+    _show_lists(merged)
 
 
 def _group_row(view: ClusterView, reply: admin_pb2.StatusReply | None) -> tuple[object, ...]:
@@ -231,19 +247,22 @@ def _group_row(view: ClusterView, reply: admin_pb2.StatusReply | None) -> tuple[
 
 def _cas_of(groups: Sequence[ClusterView]) -> list[CaUse]:
     """Merge the groups' uses of each CA. A node trusts a CA only if all its processes do."""
-    found = []
-    for name in dict.fromkeys(use.name for one in groups for use in one.cas):
-        uses = [next((use for use in one.cas if use.name == name), CaUse(name, [], [], 0)) for one in groups]
+    merged = []
+    for name in dict.fromkeys(use.name for group in groups for use in group.cas):
+        uses = [next((use for use in group.cas if use.name == name), CaUse(name, [], [], 0)) for group in groups]
         lacking = {
-            node.name for one, use in zip(groups, uses, strict=True) for node in one.nodes if node.name not in use.trusted_by
+            node.name
+            for group, use in zip(groups, uses, strict=True)
+            for node in group.nodes
+            if node.name not in use.trusted_by
         }
         trusting = {node for use in uses for node in use.trusted_by} - lacking
         using = {node for use in uses for node in use.nodes}
-        found.append(CaUse(name, sorted(trusting), sorted(using), sum(use.sessions for use in uses)))
-    return found
+        merged.append(CaUse(name, sorted(trusting), sorted(using), sum(use.sessions for use in uses)))
+    return merged
 
 
-def _tell_format(nodes: Sequence[NodeView]) -> None:
+def _show_format_hint(nodes: Sequence[NodeView]) -> None:
     if nodes and all(node.format_newest > node.format for node in nodes):
         show("all nodes support a newer format; turn it on with: keelfs cluster finalize")
 
@@ -261,23 +280,26 @@ def _summary(view: ClusterView, verdict: HealthVerdict) -> str:
     if view.others:
         reserve = f", {counted(verdict.may_lose, 'more voter', 'more voters')} may fail"
         return summary(view) + reserve * verdict.serves
-    count = f"{verdict.working} of {len(view.voters)} voters work together"
+    count = f"{verdict.working} of {len(view.voters)} voters are healthy"
     if not view.leader:
         return f"no leader among {len(view.voters)} voters" if verdict.level is Level.DOWN else "the leader does not answer"
     return f"{view.leader} leads, {count}, {verdict.may_lose} more may fail"
 
 
 def _show_cas(cas: Sequence[CaUse]) -> None:
-    """Who uses which CA, if there are several."""
+    """Print which nodes and sessions use each CA, if there are several CAs."""
     if len(cas) > 1:
-        rows = ((one.name, ", ".join(one.trusted_by) or "none", ", ".join(one.nodes) or "none", one.sessions) for one in cas)
+        rows = ((ca.name, ", ".join(ca.trusted_by) or "none", ", ".join(ca.nodes) or "none", ca.sessions) for ca in cas)
         emit_table("", ("CA", "trusted by", "used by nodes", "used by sessions"), rows)
 
 
 def _show_backups(volumes: Iterable[VolumeProtection]) -> None:
-    """Print what each volume would lose with the servers, and with the site."""
+    """Print what each volume would lose if the servers, or the whole site, were lost."""
     columns = ("volume", "lost with the servers", "lost with the site", "rehearsed", "last earlier backup", "note")
-    rows = [(it.volume, it.server_loss_text, it.site_loss_text, it.rehearsed_text, it.earlier_text, it.note) for it in volumes]
+    rows = [
+        (volume.volume, volume.server_loss_text, volume.site_loss_text, volume.rehearsed_text, volume.earlier_text, volume.note)
+        for volume in volumes
+    ]
     if len(rows) > _BACKUPS_SHOWN:
         rows.sort(key=lambda row: not row[-1])
     if rows:
@@ -302,7 +324,7 @@ def _row(node: NodeView, verdict: HealthVerdict) -> tuple[object, ...]:
 
 
 def show_server(reply: admin_pb2.StatusReply) -> None:
-    """What one node says about itself and its sessions."""
+    """Print one node's status and its sessions."""
     emit_fields(
         (
             ("version", reply.version),
@@ -311,7 +333,7 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             *((("name", reply.name),) if reply.name else ()),
             ("role", f"{reply.role} (term {reply.term})"),
             ("state", f"read-only: {reply.read_only_reason}" if reply.read_only else "writable"),
-            *_troubles(reply),
+            *_lost_store_fields(reply),
             *((("certificate", _certificate_text(reply)),) if reply.ca else ()),
             ("up", f"{reply.uptime_ms / 1000:.0f} s"),
             ("log index", f"{reply.index_applied} applied, {reply.index_checkpointed} checkpointed"),
@@ -327,8 +349,8 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
     _show_lists(reply)
 
 
-def _troubles(reply: admin_pb2.StatusReply) -> list[tuple[str, str]]:
-    return [("store adopted", why) for why in reply.stores_lost]
+def _lost_store_fields(reply: admin_pb2.StatusReply) -> list[tuple[str, str]]:
+    return [("store adopted", reason) for reason in reply.stores_lost]
 
 
 def _show_lists(reply: admin_pb2.StatusReply) -> None:
@@ -341,23 +363,25 @@ def _show_lists(reply: admin_pb2.StatusReply) -> None:
             ("above a soft limit", "volume", "used", "soft", "inodes", "isoft", "grace"),
             (
                 (
-                    quota.name_of(one),
-                    one.volume,
-                    size_text(one.bytes_used),
-                    size_text(one.limits.soft_bytes) if one.limits.soft_bytes else "-",
-                    one.files + one.dirs,
-                    one.limits.soft_inodes or "-",
-                    quota.grace_text(one),
+                    quota.name_of(account),
+                    account.volume,
+                    size_text(account.bytes_used),
+                    size_text(account.limits.soft_bytes) if account.limits.soft_bytes else "-",
+                    account.files + account.dirs,
+                    account.limits.soft_inodes or "-",
+                    quota.grace_text(account),
                 )
-                for one in reply.soft_exceeded
+                for account in reply.soft_exceeded
             ),
         )
     if reply.set_aside:
-        emit_table("", ("set aside", "as", "by"), ((one.path, one.place, one.client) for one in reply.set_aside))
+        emit_table("", ("set aside", "as", "by"), ((change.path, change.place, change.client) for change in reply.set_aside))
     if reply.refusals:
         emit_table("", ("denied most often", "refusals"), Counter(dict(reply.refusals)).most_common(_REFUSALS_SHOWN))
-    groups = Counter((s.cache_group, s.volume, s.cache_group_members) for s in reply.sessions if s.cache_group)
-    if groups:  # different grants can make several groups of one name
+    groups = Counter(
+        (session.cache_group, session.volume, session.cache_group_members) for session in reply.sessions if session.cache_group
+    )
+    if groups:  # mounts with different grants can form separate groups with the same name
         rows = [group for group, sessions in sorted(groups.items()) for _ in range(-(-sessions // group[2]))]
         emit_table("", ("cache group", "volume", "members"), rows[:_SESSIONS_SHOWN])
     show_sessions(reply.sessions)
@@ -371,15 +395,15 @@ def show_sessions(sessions: Sequence[admin_pb2.SessionStatus]) -> None:
             ("session", "volume", "identity", "client", "connected", "silent", "open files"),
             (
                 (
-                    s.session,
-                    f"{s.volume} (claim {s.claim})" if s.claim else s.volume,
-                    s.identity or "-",
-                    s.client,
-                    f"via {s.proxy}" if s.proxy else "yes" if s.connected else "no",
-                    f"{s.silent_ms} ms",
-                    s.open_files,
+                    session.session,
+                    f"{session.volume} (claim {session.claim})" if session.claim else session.volume,
+                    session.identity or "-",
+                    session.client,
+                    f"via {session.proxy}" if session.proxy else "yes" if session.connected else "no",
+                    f"{session.silent_ms} ms",
+                    session.open_files,
                 )
-                for s in sessions[:_SESSIONS_SHOWN]
+                for session in sessions[:_SESSIONS_SHOWN]
             ),
         )
-        _tell_rest(len(sessions))
+        _show_omitted_count(len(sessions))

@@ -30,10 +30,10 @@ TYPES: Final = {
 
 def describe(reply: admin_pb2.SummaryReply) -> dict[str, Any]:
     """A tree as JSON (schema in docs/reference/json.md)."""
-    made: list[dict[str, Any]] = []
-    for at, node in enumerate(reply.nodes):
-        one: dict[str, Any] = {
-            "name": os.fsdecode(node.name) if node.type or not at else None,
+    records: list[dict[str, Any]] = []
+    for index, node in enumerate(reply.nodes):
+        record: dict[str, Any] = {
+            "name": os.fsdecode(node.name) if node.type or not index else None,
             "type": TYPES.get(node.type),
             "ino": node.ino or None,
             "bytes": node.bytes,
@@ -41,27 +41,28 @@ def describe(reply: admin_pb2.SummaryReply) -> dict[str, Any]:
             "dirs": node.dirs,
         }
         if node.type == DIRECTORY_TYPE:
-            one["entries"] = []
-        if at:
-            made[node.parent]["entries"].append(one)
-        made.append(one)
-    return {**made[0], "truncated": reply.truncated}
+            record["entries"] = []
+        if index:
+            records[node.parent]["entries"].append(record)
+        records.append(record)
+    return {**records[0], "truncated": reply.truncated}
 
 
 def _rows(reply: admin_pb2.SummaryReply, target: str) -> list[tuple[object, ...]]:
     """The tree as table rows, parents before their contents."""
-    below: dict[int, list[int]] = {}
-    for at, node in enumerate(reply.nodes):
-        if at:
-            below.setdefault(node.parent, []).append(at)
+    children: dict[int, list[int]] = {}
+    for index, node in enumerate(reply.nodes):
+        if index:
+            children.setdefault(node.parent, []).append(index)
     rows: list[tuple[object, ...]] = []
-    line = [(0, 0)]
-    while line:
-        at, level = line.pop()
-        node = reply.nodes[at]
-        name = os.fsdecode(node.name) + ("/" if node.type == DIRECTORY_TYPE else "") if node.type else "(all others)"
-        rows.append(("  " * level + (name if at else target), size_text(node.bytes), node.files, node.dirs))
-        line += [(child, level + 1) for child in reversed(below.get(at, ()))]
+    stack = [(0, 0)]
+    while stack:
+        index, level = stack.pop()
+        node = reply.nodes[index]
+        suffix = "/" if node.type == DIRECTORY_TYPE else ""
+        name = os.fsdecode(node.name) + suffix if node.type else "(all others)"
+        rows.append(("  " * level + (name if index else target), size_text(node.bytes), node.files, node.dirs))
+        stack += [(child, level + 1) for child in reversed(children.get(index, ()))]
     return rows
 
 
@@ -75,26 +76,34 @@ def summary(
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
-    """Show the size of a tree and its largest entries. Large trees take no longer."""
+    """Show the size of a tree and its largest entries. This is fast even for large trees."""
     place = place_of(target)
     with closing(calls_for(target, admin_at)) as client:
         place = location_for(client, place, target)
         reply = client.summary(place.volume, path=place.path, ino=place.ino, depth=depth, entries=entries)
         path = volume_path(os.fspath(located(target)))[1] if place.ino else place.path
         attached = junction.below(client, place.volume, path, cross=cross) if reply.nodes[0].dirs else []
-        more = {one: client.summary(one.volume, path=b"", ino=0, depth=depth, entries=entries) for one in attached if cross}
+        attached_summaries = {
+            attachment: client.summary(attachment.volume, path=b"", ino=0, depth=depth, entries=entries)
+            for attachment in attached
+            if cross
+        }
     if as_json:
-        listed = [one._asdict() | {"summary": describe(more[one]) if cross else None} for one in attached]
-        emit_json(describe(reply) | ({"junctions": listed} if listed else {}))
+        junctions = [
+            attachment._asdict() | {"summary": describe(attached_summaries[attachment]) if cross else None}
+            for attachment in attached
+        ]
+        emit_json(describe(reply) | ({"junctions": junctions} if junctions else {}))
         return
     rows = _rows(reply, target)
-    if more:
-        rows += [row for one, its in more.items() for row in _rows(its, os.path.join(target, one.path))]
-        size, files, dirs = (
-            sum(getattr(one.nodes[0], n) for one in (reply, *more.values())) for n in ("bytes", "files", "dirs")
-        )
+    if attached_summaries:
+        rows += [
+            row for attachment, tree in attached_summaries.items() for row in _rows(tree, os.path.join(target, attachment.path))
+        ]
+        roots = [tree.nodes[0] for tree in (reply, *attached_summaries.values())]
+        size, files, dirs = (sum(getattr(root, field) for root in roots) for field in ("bytes", "files", "dirs"))
         rows.append(("(all volumes)", size_text(size), files, dirs))
     emit_table("", ("path", "size", "files", "directories"), rows)
-    junction.say_stops("the summary", [] if cross else attached)
+    junction.report_skipped("the summary", [] if cross else attached)
     if reply.truncated:
         say("the summary is cut off; choose a subdirectory, or fewer levels or entries")

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from keelfs.admin.node import revoking
-from keelfs.admin_client import admin, asked
+from keelfs.admin_client import admin, cluster_client
 from keelfs.base.console import emit_fields, emit_json, say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
@@ -36,7 +36,7 @@ from keelfs.metaserver.access.policy import Denied, covering_grant
 from keelfs.tls.certificates import CertificateError, load_certificates, read_file
 from keelfs.tls.contexts import TlsFiles, client_context, own_principal
 
-_ASK_S: Final = 3.0
+_GRANT_CHECK_TIMEOUT_S: Final = 3.0
 
 
 def create(
@@ -46,22 +46,22 @@ def create(
     ttl: Annotated[str, typer.Option(help="Lifetime, at most 90d.")] = "1h",
     label: Annotated[str, typer.Option(help="Sessions and the changelog show the holder as NAME/LABEL.")] = "token",
     name: Annotated[
-        str, typer.Option("--grant", metavar="NAME", help="Use the grants of another name. Needs the role admin.")
+        str, typer.Option("--grant", metavar="NAME", help="Use the grants of another identity. Needs the role admin.")
     ] = "",
     out: Annotated[Path | None, typer.Option(metavar="FILE", help="Replace this file, instead of writing to stdout.")] = None,
     offline: Annotated[bool, typer.Option("--offline", help="Do not ask the server whether a grant covers the token.")] = False,
     cross: Annotated[bool, typer.Option("--cross-junctions", help="Also cover each volume attached below the path.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Sign a token with the key of this client. It never allows more than the grant does."""
+    """Create a token, signed with this client's key. It never allows more than the grant does."""
     url, path = volume_path(target)
     files, ttl_s = _own_files(target, url), math.ceil(parse_duration(ttl))
     attached: list[str] = []
     if cross:
         if offline:
             raise ClientError("only the servers know the junctions; leave out --offline", exit_code=ExitCode.USAGE)
-        with asked(str(url), admin_at, target) as client:
-            attached = [one.volume for one in junction.reached(client, url.volume, path, is_lenient=True)]
+        with cluster_client(str(url), admin_at, target) as client:
+            attached = [attachment.volume for attachment in junction.reachable(client, url.volume, path, is_lenient=True)]
     try:
         client_context(files)  # checks that the files are valid and belong together
         limit = terms.applied_to(Grant(name or own_principal(files).name, Role.MOUNT, url.volume, path))
@@ -70,8 +70,8 @@ def create(
     except (CertificateError, Denied) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     token = tokens.parse(text)
-    if not offline and (why := _ask(token, target, server_admin_addresses(target, admin_at), cross=cross)):
-        say(f"warning: {why}")
+    if not offline and (warning := _check_against_grant(token, target, server_admin_addresses(target, admin_at), cross=cross)):
+        say(f"warning: {warning}")
     if out is None:
         typer.echo(text)
     else:
@@ -84,9 +84,9 @@ def revoke(
     server: ServerArgument = "",
     admin_at: AdminOption = "",
 ) -> None:
-    """Revoke a token, and end the sessions that use it. Its issuer and administrators may do that."""
+    """Revoke a token, and close the sessions that use it. Only its issuer and administrators may do this."""
     text = TokenSource.of_file(file).current()
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         was_revoked = revoking.despite_full_disks(client, lambda: client.revoke_token(text))
         revoking.warn_unless_copied(client, "the revocation")
     say(f"the token for {tokens.parse(text).identity} {'was already' if was_revoked else 'is'} revoked")
@@ -106,7 +106,7 @@ def show(
     file: Annotated[Path | None, typer.Argument(help="File with the token.", readable=False)] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Show what a token says. This asks no server, so its grant may allow less."""
+    """Show the contents of a token, without contacting a server. Its grant may allow less than is shown."""
     source = settings().token() if file is None else TokenSource.of_file(file)
     if source is None:
         raise ClientError("there is no token; name its file, give --token-fd, or set KEELFS_TOKEN", exit_code=ExitCode.USAGE)
@@ -114,9 +114,9 @@ def show(
         token = tokens.parse(source.current())
     except Denied as error:
         raise ClientError(str(error), exit_code=ExitCode.DENIED) from error
-    found, limit = describe(token, time.time()), token.limit
+    facts, limit = describe(token, time.time()), token.limit
     if as_json:
-        emit_json(found)
+        emit_json(facts)
         return
     lists = {"as user" if limit.squash else "users": limit.users, "groups": limit.groups, "from": limit.networks}
     lists["attached volumes"] = token.attached
@@ -127,8 +127,8 @@ def show(
             ("directory", f"{limit.volume}/{os.fsdecode(limit.path)}".rstrip("/")),
             ("mode", limit.mode),
             *([("snapshots", "may create, delete and hold")] if limit.snapshots else []),
-            *((what, ",".join(map(str, items))) for what, items in lists.items() if items),
-            ("expired" if found["expired"] else "expires", second_text(token.expires_s)),
+            *((label, ",".join(map(str, items))) for label, items in lists.items() if items),
+            ("expired" if facts["expired"] else "expires", second_text(token.expires_s)),
         ]
     )
 
@@ -149,50 +149,56 @@ def describe(token: Token, now_s: float) -> dict[str, Any]:
 def _own_files(target: str, url: VolumeUrl) -> TlsFiles:
     files = settings_for(target).tls_files(url.addresses)
     if files is None or files.cert is None:
-        why = "a token is signed with a client's key; give --tls-ca, --tls-cert and --tls-key"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = "a token is signed with a client's key; give --tls-ca, --tls-cert and --tls-key"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     return TlsFiles(str(files.ca), str(files.cert), str(files.key))
 
 
-def _ask(token: Token, target: str, addresses: Sequence[str], *, cross: bool) -> str:
-    """Why the token would allow less than it says; empty if it would not. Without `cross`, this also says where it stops."""
+def _check_against_grant(token: Token, target: str, addresses: Sequence[str], *, cross: bool) -> str:
+    """Return a warning if the token will allow less than it states, or an empty string.
+
+    Without `cross`, also print the junctions at which the token stops.
+    """
     try:
-        with admin(addresses, timeout_s=_ASK_S, target=target) as client:
+        with admin(addresses, timeout_s=_GRANT_CHECK_TIMEOUT_S, target=target) as client:
 
-            def of(name: str) -> list[Grant]:
-                return [one for one in map(grants.decode, client.grants(name).grants_json) if not one.has_expired(time.time())]
+            def live_grants(name: str) -> list[Grant]:
+                return [
+                    grant for grant in map(grants.decode, client.grants(name).grants_json) if not grant.has_expired(time.time())
+                ]
 
-            if token.issuer != token.limit.name and not any(one.role is Role.ADMIN for one in of(token.issuer)):
-                return f"the token will be refused, because only an administrator may use --grant, and {token.issuer} is none"
-            live = of(token.limit.name)
+            if token.issuer != token.limit.name and not any(grant.role is Role.ADMIN for grant in live_grants(token.issuer)):
+                return f"the token will be refused, because only an administrator may use --grant, and {token.issuer} is not"
+            live = live_grants(token.limit.name)
             if not cross:
-                junction.say_stops("the token", junction.below(client, token.limit.volume, token.limit.path, cross=False))
-            return _excess(token, live)
-    except BelowJunction as error:  # not followed: a renewal must also work while the servers cannot tell
-        why = f"this directory is in an attached volume; create the token for {error.respelled(target)}, and mount that URL"
-        raise ClientError(why, exit_code=ExitCode.USAGE) from error
+                junction.report_skipped("the token", junction.below(client, token.limit.volume, token.limit.path, cross=False))
+            return _narrowing_warning(token, live)
+    # The junction is not followed automatically, because renewing the token must also work while the servers are unreachable.
+    except BelowJunction as error:
+        message = f"this directory is in an attached volume; create the token for {error.respelled(target)}, and mount that URL"
+        raise ClientError(message, exit_code=ExitCode.USAGE) from error
     except ClientError as error:
         return f"the token was not compared with its grant (--offline skips this): {error}"
 
 
-def _excess(token: Token, live: Sequence[Grant]) -> str:
+def _narrowing_warning(token: Token, live: Sequence[Grant]) -> str:
     limit = token.limit
     grant = covering_grant(live, limit.volume, limit.path)
     if grant is None:
         return f"{limit.name} has no grant for this directory, so the token cannot mount it; see `keelfs grant show`"
-    both = grants.intersect(grant, limit)
-    if both is None:
+    effective = grants.intersect(grant, limit)
+    if effective is None:
         return f"the token will be refused, because the grant of {limit.name} does not allow its users and groups"
-    if lacking := [one for one in token.attached if covering_grant(live, one, b"") is None]:
+    if lacking := [volume for volume in token.attached if covering_grant(live, volume, b"") is None]:
         return f"{limit.name} has no grant for the attached volume {lacking[0]}; use `keelfs grant add --cross-junctions`"
     narrower = (
-        (both.mode is not limit.mode, f"is {grant.mode}"),
-        (limit.users and (both.users, both.groups) != (limit.users, limit.groups), "allows fewer users or groups"),
+        (effective.mode is not limit.mode, f"is {grant.mode}"),
+        (limit.users and (effective.users, effective.groups) != (limit.users, limit.groups), "allows fewer users or groups"),
         (grant.networks and grant.networks != limit.networks, f"works only from {','.join(grant.networks)}"),
         (0 < grant.expires_s < token.expires_s, "expires earlier"),
     )
-    found = " and ".join(text for applies, text in narrower if applies)
-    return found and f"the grant of {limit.name} {found}; this limits the token too"
+    restrictions = " and ".join(text for applies, text in narrower if applies)
+    return restrictions and f"the grant of {limit.name} {restrictions}; this limits the token too"
 
 
 def _replace(path: Path, text: str) -> None:

@@ -1,4 +1,4 @@
-"""`keelfs import` and `keelfs export`: between plain objects and the files of a volume, without a mount."""
+"""`keelfs import` and `keelfs export`: transfer between plain objects and the files of a volume, without a mount."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _Path = Annotated[str, typer.Argument(metavar="PATH", help="keel://host[:port]/v
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Only print what would happen to each file.")]
 _Verbose = Annotated[bool, typer.Option("-v", "--verbose", help="Print what happens to each file.")]
 _Profile = Annotated[str, typer.Option(help="Use this profile of ~/.aws for the bucket.")]
-_Jobs = Annotated[int, typer.Option("-j", "--jobs", help="Files at a time.", min=1, max=64)]
+_Jobs = Annotated[int, typer.Option("-j", "--jobs", help="Number of files to transfer in parallel.", min=1, max=64)]
 
 _ADD_SOURCE: Final = (
     "large objects are copied, because their prefix is not a source of the volume. To read them in place instead, an "
@@ -42,7 +42,7 @@ def import_objects(
     bucket: _Bucket,
     path: _Path,
     copy: Annotated[bool, typer.Option("--copy", help="Copy all objects, and use none in place.")] = False,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace files that have another size or time.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace files whose size or time differs.")] = False,
     dry_run: _DryRun = False,
     verbose: _Verbose = False,
     profile: _Profile = "",
@@ -52,7 +52,7 @@ def import_objects(
 ) -> None:
     """Turn the objects below a prefix into files: in place where that is safe, else by copying.
 
-    The objects are never changed or deleted. After an interruption, the same command continues.
+    The objects are never changed or deleted. After an interruption, repeat the command to resume.
     Imports in place are experimental, and happen only after `keelfs volume set --add-source`.
     """
     options = TransferOptions(
@@ -72,7 +72,7 @@ def import_objects(
 def export_files(
     path: _Path,
     bucket: _Bucket,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace objects that have another size or time.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace objects whose size or time differs.")] = False,
     since: Annotated[
         str, typer.Option(metavar="OLD", help="Only the files that have changed since this snapshot. PATH must be a snapshot.")
     ] = "",
@@ -84,9 +84,9 @@ def export_files(
     part: PartOption = "0/1",
     as_json: JsonOption = False,
 ) -> None:
-    """Write files as plain objects below a prefix. After an interruption, the same command continues."""
+    """Write files as plain objects below a prefix. After an interruption, repeat the command to resume."""
     if delete and not since:
-        raise ClientError("--delete needs --since, which tells the files that were removed", exit_code=ExitCode.USAGE)
+        raise ClientError("--delete needs --since, to determine which files were removed", exit_code=ExitCode.USAGE)
     options = TransferOptions(
         bucket,
         path,
@@ -106,28 +106,30 @@ def _changes(path: str, since: str) -> list[DiffEntry]:
     from keelfs.cli.commands.snapshot import with_snapshots
     from keelfs.client.snapshot_diff import diff
 
-    named = re.fullmatch(r"(?:(.*)/)?\.snapshots/([^/]+)/*", path) or re.fullmatch(r"(.*[^/])@([^/]+)/*", path)
-    if named is None:
+    match = re.fullmatch(r"(?:(.*)/)?\.snapshots/([^/]+)/*", path) or re.fullmatch(r"(.*[^/])@([^/]+)/*", path)
+    if match is None:
         raise ClientError("--since needs a snapshot to export: URL@NAME, or PATH/.snapshots/NAME", exit_code=ExitCode.USAGE)
-    old, new = os.fsencode(since), os.fsencode(named[2])
-    return with_snapshots(named[1] or ".", "compare the snapshots", lambda at: diff(at, old, new))
+    old, new = os.fsencode(since), os.fsencode(match[2])
+    return with_snapshots(match[1] or ".", "compare the snapshots", lambda snapshots: diff(snapshots, old, new))
 
 
 def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
     from keelfs.transfer import running
 
-    def tell(result: TransferResult) -> None:
+    def print_result(result: TransferResult) -> None:
         if result.outcome is Outcome.FAILED:
             fail(f"{result.name}: {result.why}")
         elif verbose or options.dry_run:
-            (say if as_json else show)(f"{_label(result.outcome):<9}  {result.name}{result.why and f' ({result.why})'}")
+            reason = f" ({result.why})" if result.why else ""
+            print_line = say if as_json else show
+            print_line(f"{_label(result.outcome):<9}  {result.name}{reason}")
         if result.why == NO_SOURCE and report.reasons[result.outcome, NO_SOURCE] == 1:
             say(_ADD_SOURCE)
 
     configure_logs("warning", settings().log_format)
     began_s = time.monotonic()
     with rate_progress("export" if options.exports else "import", None) as advance:
-        report = TransferReport(tell, advance)
+        report = TransferReport(print_result, advance)
         running.run(options, report)
     seconds = time.monotonic() - began_s
     if as_json:
@@ -137,7 +139,7 @@ def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
     if options.exports and report.files[Outcome.COPIED]:
         say("note: objects keep no owner, group, mode, ACL, quota or policy; the bucket decides who can read them")
     if report.stopped:
-        fail(f"stopped early: {report.stopped}. The same command continues")
+        fail(f"stopped early: {report.stopped}. Repeat the command to resume")
     if report.stopped or report.files[Outcome.FAILED]:
         raise typer.Exit(ExitCode.PARTIAL)
 
@@ -151,7 +153,11 @@ def _show(report: TransferReport, seconds: float, *, dry_run: bool) -> None:
     for outcome in filter(report.files.get, Outcome):
         size = f", {size_text(report.bytes[outcome])}" if report.bytes[outcome] else ""
         fields.append((_label(outcome), counted(report.files[outcome], "file", "files") + size))
-        fields += [("", f"  {count}: {why}") for (of, why), count in report.reasons.most_common() if of is outcome]
+        fields += [
+            ("", f"  {count}: {reason}")
+            for (reason_outcome, reason), count in report.reasons.most_common()
+            if reason_outcome is outcome
+        ]
     rate = size_text(int((report.bytes[Outcome.COPIED] + report.bytes[Outcome.IN_PLACE]) / seconds))
     emit_fields([*fields, ("dry run", "nothing was changed") if dry_run else ("took", f"{seconds:.1f} s, {rate}/s")])
 
@@ -160,8 +166,10 @@ def _describe(report: TransferReport, seconds: float) -> dict[str, Any]:
     """The result as JSON (schema in docs/reference/json.md)."""
     return {
         **{outcome.value: {"files": report.files[outcome], "bytes": report.bytes[outcome]} for outcome in Outcome},
-        "reasons": [{"outcome": of, "why": why, "files": count} for (of, why), count in report.reasons.most_common()],
-        "failures": [{"name": one.name, "why": one.why} for one in report.failures],
+        "reasons": [
+            {"outcome": outcome, "why": reason, "files": count} for (outcome, reason), count in report.reasons.most_common()
+        ],
+        "failures": [{"name": failure.name, "why": failure.why} for failure in report.failures],
         "stopped": report.stopped or None,
         "seconds": round(seconds, 3),
     }

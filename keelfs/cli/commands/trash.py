@@ -49,7 +49,7 @@ def remove(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Remove a directory tree: in one request with a certificate, and otherwise name by name."""
+    """Remove a directory tree. With a certificate this takes one request; otherwise it removes the files one by one."""
     _, path = volume_path(target)
     if not target.startswith(SCHEME) and located(target) != located_name(target):
         raise ClientError(f"{target} is a symbolic link; remove it with rm, or name its target", exit_code=ExitCode.USAGE)
@@ -58,8 +58,8 @@ def remove(
     elif skip_trash:
         raise ClientError("--skip-trash needs an administrator's certificate; leave it out", exit_code=ExitCode.DENIED)
     else:
-        at = located_name(target)
-        reply = remove_tree(entered(require_mount(at, "name one"), at).mountpoint, at)
+        local_path = located_name(target)
+        reply = remove_tree(entered(require_mount(local_path, "name one"), local_path).mountpoint, local_path)
     if as_json:
         facts = {
             "files": reply.files,
@@ -69,18 +69,21 @@ def remove(
         }
         emit_json({"path": os.fsdecode(path), **facts})
         return
-    where = (
-        "are in the trash" if reply.kept else "are deleted" if wait else "are removed, and will be deleted in the background"
-    )
-    held = f"{counted(reply.files, 'file', 'files')} and {counted(reply.directories, 'directory', 'directories')}"
-    say(f"{held} ({size_text(reply.bytes)}) {'are removed' if mount else where}")
+    if mount:
+        outcome = "are removed"
+    elif reply.kept:
+        outcome = "are in the trash"
+    else:
+        outcome = "are deleted" if wait else "are removed, and will be deleted in the background"
+    contents = f"{counted(reply.files, 'file', 'files')} and {counted(reply.directories, 'directory', 'directories')}"
+    say(f"{contents} ({size_text(reply.bytes)}) {outcome}")
 
 
 def _remove_at_once(target: str, admin_at: str, *, skip_trash: bool, wait: bool) -> admin_pb2.RemoveTreeReply:
-    from keelfs.admin_client import asked  # slow to import
+    from keelfs.admin_client import cluster_client  # slow to import
 
     url, path = volume_path(target)
-    with asked(str(url), admin_at, target) as client:
+    with cluster_client(str(url), admin_at, target) as client:
         try:
             reply = client.remove_tree(url.volume, path, skip_trash=skip_trash)
         except ClientError as error:
@@ -118,9 +121,10 @@ def list_removed(
     url, base = volume_path(target)
     with contextlib.ExitStack() as stack:
         view = _view(stack, url, target, admin_at)
-        _list(view, found := view.below(base), everything, as_json)
-    if not found and (why := _why_missing(view, target)):
-        say(why)
+        removed = view.below(base)
+        _list(view, removed, everything, as_json)
+    if not removed and (hint := _why_missing(view, target)):
+        say(hint)
 
 
 def restore(
@@ -138,33 +142,37 @@ def restore(
     url, base = volume_path(target)
     with contextlib.ExitStack() as stack:
         view = _view(stack, url, target, admin_at)
-        into = view.source.directory(_place(url, to)) if to else 0
-        wanted: dict[int, Removed] = {}
+        destination_ino = view.source.directory(_path_in_volume(url, to)) if to else 0
+        selected: dict[int, Removed] = {}
         has_tree = False
-        for one in what:
-            path = _removed_path(view, url, base, one)
-            found = view.newest(view.below(path))
-            if not found:
-                if why := _why_missing(view, target):
-                    say(why)
+        for argument in what:
+            path = _removed_path(view, url, base, argument)
+            matches = view.newest(view.below(path))
+            if not matches:
+                if hint := _why_missing(view, target):
+                    say(hint)
                 advice = f"give a path relative to {target}, or list the files with: keelfs trash list {target}"
                 raise ClientError(f"the trash has no {os.fsdecode(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
-            has_tree |= any(item.is_dir or view.path(item) != path for item in found)
-            wanted |= {item.ino: item for item in found}
-        outcomes = view.restore(list(wanted.values()), into)
+            has_tree |= any(item.is_dir or view.path(item) != path for item in matches)
+            selected |= {item.ino: item for item in matches}
+        outcomes = view.restore(list(selected.values()), destination_ino)
     if view.source.uid and has_tree:
         say("this leaves out any files of other users, and those of directories that you cannot list; root can restore them")
-    _tell(outcomes, as_json)
+    _report_restored(outcomes, as_json)
 
 
-def _removed_path(view: TrashView, url: VolumeUrl, base: bytes, what: str) -> bytes:
-    """The path from the volume's root that `what` means: relative to `base` if the trash has that, and otherwise an absolute
-    path or one that `trash list` has printed, if it is below `base`."""
+def _removed_path(view: TrashView, url: VolumeUrl, base: bytes, argument: str) -> bytes:
+    """Resolve an argument of `trash restore` to a path from the volume's root.
+
+    The argument is first tried relative to `base`. If the trash has nothing there, it is taken as an absolute path, or as a
+    path that `trash list` has printed, provided that the result is below `base`.
+    """
     top = _names(base)
-    if view.below(relative := b"/".join(top + _names(os.fsencode(what)))):
+    relative = b"/".join(top + _names(os.fsencode(argument)))
+    if view.below(relative):
         return relative
-    whole = _names(_place(url, what) if os.path.isabs(what) else os.fsencode(what))
-    return b"/".join(whole) if whole[: len(top)] == top else relative
+    full_path = _names(_path_in_volume(url, argument) if os.path.isabs(argument) else os.fsencode(argument))
+    return b"/".join(full_path) if full_path[: len(top)] == top else relative
 
 
 def _names(path: bytes) -> list[bytes]:
@@ -172,18 +180,18 @@ def _names(path: bytes) -> list[bytes]:
 
 
 def _why_missing(view: TrashView, target: str) -> str:
-    """Explain why a command may not find files that are in the trash; '' if it finds all."""
+    """Return the reason why some files in the trash may be hidden from this command, or an empty string."""
     return link_advice(target) or (_ONLY_OWN if view.source.uid else "")
 
 
 def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: str) -> TrashView:
-    """The whole trash for an administrator, and their own part for others."""
+    """Open the whole trash for an administrator, or only the caller's own files for other users."""
     if mount_for(target, admin_at, takes_token=True) is None and settings_for(target).token() is None:
-        from keelfs.admin_client import asked  # slow to import
+        from keelfs.admin_client import cluster_client  # slow to import
 
         try:
-            client = stack.enter_context(asked(str(url), admin_at, target))
-            roles = {json.loads(one)["role"] for one in client.own_grants()}
+            client = stack.enter_context(cluster_client(str(url), admin_at, target))
+            roles = {json.loads(grant_json)["role"] for grant_json in client.own_grants()}
         except ClientError as error:
             if error.exit_code != ExitCode.UNAVAILABLE or admin_at:
                 raise
@@ -196,8 +204,8 @@ def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: st
     return TrashView(stack.enter_context(own_trash.opened(target)))
 
 
-def _place(url: VolumeUrl, to: str) -> bytes:
-    """A path or URL as a path below the volume's root."""
+def _path_in_volume(url: VolumeUrl, to: str) -> bytes:
+    """Convert a path or URL to a path from the root of the volume `url`. Raises ClientError if it is in another volume."""
     other, path = volume_path(to)
     if other.volume != url.volume or not set(other.addresses) & set(url.addresses):
         raise ClientError(f"{to} is not on volume {url.volume!r}", exit_code=ExitCode.USAGE)
@@ -205,8 +213,8 @@ def _place(url: VolumeUrl, to: str) -> bytes:
 
 
 def _list(view: TrashView, items: list[Removed], everything: bool, as_json: bool) -> None:
-    shown = [item for item in items if everything or as_json or view.is_top(item)]
-    facts = [_describe(view, item) for item in shown]
+    visible = [item for item in items if everything or as_json or view.is_top(item)]
+    facts = [_describe(view, item) for item in visible]
     if as_json:
         emit_json(facts)
         return
@@ -214,8 +222,13 @@ def _list(view: TrashView, items: list[Removed], everything: bool, as_json: bool
         "",
         ("removed (UTC)", "owner", "size", "path"),
         (
-            (one["hour"], USERS.name(one["uid"]), "directory" if one["directory"] else size_text(one["size"]), one["path"])
-            for one in facts
+            (
+                record["hour"],
+                USERS.name(record["uid"]),
+                "directory" if record["directory"] else size_text(record["size"]),
+                record["path"],
+            )
+            for record in facts
         ),
     )
 
@@ -235,15 +248,19 @@ def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
     }
 
 
-def _tell(outcomes: list[MoveOutcome], as_json: bool) -> None:
-    failed = [one for one in outcomes if one.errno]
+def _report_restored(outcomes: list[MoveOutcome], as_json: bool) -> None:
+    failed = [outcome for outcome in outcomes if outcome.errno]
     if as_json:
-        told = [{"path": os.fsdecode(one.path), "error": errno.errorcode.get(one.errno, str(one.errno))} for one in failed]
-        emit_json({"restored": len(outcomes) - len(failed), "failed": told})
+        failures = [
+            {"path": os.fsdecode(failure.path), "error": errno.errorcode.get(failure.errno, str(failure.errno))}
+            for failure in failed
+        ]
+        emit_json({"restored": len(outcomes) - len(failed), "failed": failures})
     else:
         say(f"{counted(len(outcomes) - len(failed), 'file or directory is', 'files and directories are')} restored")
-        for one in failed[:_FAILURES_SHOWN]:
-            say(f"{os.fsdecode(one.path)}: {_WHY.get(one.errno, one.detail or os.strerror(one.errno))}")
+        for failure in failed[:_FAILURES_SHOWN]:
+            reason = _FAILURE_ADVICE.get(failure.errno, failure.detail or os.strerror(failure.errno))
+            say(f"{os.fsdecode(failure.path)}: {reason}")
         if len(failed) > _FAILURES_SHOWN:
             say(f"... and {len(failed) - _FAILURES_SHOWN} more")
     losses = Losses()
@@ -256,7 +273,7 @@ def _tell(outcomes: list[MoveOutcome], as_json: bool) -> None:
         raise typer.Exit(ExitCode.PARTIAL if len(failed) < len(outcomes) else ExitCode.FAILURE)
 
 
-_WHY = {
+_FAILURE_ADVICE = {
     errno.EEXIST: "the name is in use; restore to another directory with --to",
     errno.ENOENT: "its directory no longer exists; restore to another directory with --to",
     errno.EDQUOT: "it would exceed a quota; free some space, or restore to another directory with --to",

@@ -42,7 +42,7 @@ def up(
     dashboard: DashboardOption = False,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
-    """Run a file system on this machine, and mount it. Prints its URL. Ctrl-C or `keelfs down DIR` ends it."""
+    """Run a file system on this machine, and mount it. Prints its URL. Ctrl-C or `keelfs down DIR` stops it."""
     directory = Path(os.path.abspath(directory))
     link_guard.require_unexposed(directory)
     mountpoint = Path(os.path.abspath(mountpoint)) if mountpoint is not None else None
@@ -53,19 +53,19 @@ def up(
     from keelfs.admin.node.supervisor import Supervisor
 
     ready = ReadyPipe(ready_fd)
-    of_volume = {name: value for name, value in {"durability": durability, "data_access": data_access}.items() if value}
+    volume_settings = {name: value for name, value in {"durability": durability, "data_access": data_access}.items() if value}
     try:
-        first = parse_address(metrics) if metrics else None
+        metrics_address = parse_address(metrics) if metrics else None
         with local_plan.locked(directory):
             plan = local_plan.plan(directory, nodes, groups)
             options = ["--dashboard"] if dashboard else []
             with Supervisor(
-                plan, mountpoint, say, restart=restart, metrics=first, server_options=options, raft_groups=groups
-            ) as running:
-                running.start(store, **of_volume)
-                ready.tell(running.remarks)
+                plan, mountpoint, say, restart=restart, metrics=metrics_address, server_options=options, raft_groups=groups
+            ) as supervisor:
+                supervisor.start(store, **volume_settings)
+                ready.tell(supervisor.remarks)
                 _announce(plan, mountpoint, dashboard, "stop it with Ctrl-C")
-                code = running.run()
+                code = supervisor.run()
     except Exception as error:
         ready.fail(str(error))
         raise
@@ -75,7 +75,7 @@ def up(
 def _announce(plan: local_plan.LocalPlan, mountpoint: Path | None, dashboard: bool, how_to_stop: str) -> None:
     first = plan.nodes[0]
     if not plan.single:
-        say(f"the cluster runs: {', '.join(node.name for node in plan.nodes)}")
+        say(f"the cluster is running: {', '.join(node.name for node in plan.nodes)}")
     if dashboard:
         say(f"the dashboard is at https://{first.admin}; get a token for it with: {command('token', 'login', first.listen)}")
     mounted = f"mounted on {mountpoint}; " if mountpoint is not None else ""
@@ -86,10 +86,10 @@ def _announce(plan: local_plan.LocalPlan, mountpoint: Path | None, dashboard: bo
 def down(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory of `keelfs up` or `keelfs server`.")],
 ) -> None:
-    """Stop what runs in DIR, and unmount its volumes. The data stays."""
+    """Stop the servers that run in DIR, and unmount their volumes. The data is kept."""
     from keelfs.admin.node.stopping import stop
 
-    ended = stop(Path(os.path.abspath(directory)))
-    if not ended:
-        raise ClientError(f"nothing runs in {directory}")
-    say(f"ended: {', '.join(ended)}")
+    stopped = stop(Path(os.path.abspath(directory)))
+    if not stopped:
+        raise ClientError(f"nothing is running in {directory}")
+    say(f"stopped: {', '.join(stopped)}")

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
-from keelfs.admin_client import AdminClient, admin, asked
+from keelfs.admin_client import AdminClient, admin, cluster_client
 from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -41,7 +41,7 @@ from keelfs.protos import admin_pb2
 _LIMITS, _LAYOUT = "Limits", "Layout (cannot be changed later)"
 
 AclOption = Annotated[bool, typer.Option(help="Support POSIX ACLs.")]
-CompressionOption = Annotated[Compression | None, typer.Option(help="Compress new objects, as far as they shrink.")]
+CompressionOption = Annotated[Compression | None, typer.Option(help="Compress new objects, if that makes them smaller.")]
 _TRASH_HELP = "Keep removed files in .trash for this many days; 0 = no trash."
 TrashOption = Annotated[int, typer.Option(min=0, max=36500, help=_TRASH_HELP, rich_help_panel=_LIMITS)]
 TargetArgument = Annotated[str, typer.Argument(metavar="URL|PATH", help="keel://host[:port]/volume, or a path on a mount.")]
@@ -67,7 +67,7 @@ def describe(volume: admin_pb2.Volume) -> dict[str, Any]:
 
 
 def _show(volume: admin_pb2.Volume, as_json: bool, only: Sequence[str] = ()) -> None:
-    """Print a volume. `only` selects the rows for people; JSON has all fields."""
+    """Print a volume. `only` limits the rows of the text output; JSON always has all fields."""
     facts = describe(volume)
     if as_json:
         emit_json(facts)
@@ -77,15 +77,18 @@ def _show(volume: admin_pb2.Volume, as_json: bool, only: Sequence[str] = ()) -> 
     if owner := facts["settings"].pop("store_lost", ""):
         facts["state"] = f"read-only, because its store belongs to {owner}; see: keelfs volume claim"
     sizes = {"bytes_used", "trash_bytes", "capacity_bytes", "block_bytes", "inline_bytes"}
-    flat = {**{k: v for k, v in facts.items() if k != "settings"}, **facts["settings"]}
-    flat = {"created" if k == "created_ns" else k: time_text(v) if k == "created_ns" else v for k, v in flat.items()}
+    flat = {**{key: value for key, value in facts.items() if key != "settings"}, **facts["settings"]}
+    flat = {
+        "created" if key == "created_ns" else key: time_text(value) if key == "created_ns" else value
+        for key, value in flat.items()
+    }
     if encryption := flat.get("encryption"):
         data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
     if "prices" in flat:
         flat["prices"] = " ".join(f"{name}={price:g}" for name, price in flat["prices"].items())
-    for names in flat.keys() & {"sources", "write_classes"}:
-        flat[names] = " ".join(flat[names])
+    for field in flat.keys() & {"sources", "write_classes"}:
+        flat[field] = " ".join(flat[field])
     flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
@@ -107,9 +110,9 @@ def format_volume(
     inline: Annotated[
         str, typer.Option(help="Store writes up to this size in the metadata: 0 to 64KiB.", rich_help_panel=_LAYOUT)
     ] = "4KiB",
-    capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.", rich_help_panel=_LIMITS)] = "0",
+    capacity: Annotated[str, typer.Option(help="Maximum total size; 0 = no limit.", rich_help_panel=_LIMITS)] = "0",
     inodes: Annotated[
-        int, typer.Option(min=0, help="Largest number of inodes; 0 = as the capacity implies.", rich_help_panel=_LIMITS)
+        int, typer.Option(min=0, help="Maximum number of inodes; 0 = derived from the capacity.", rich_help_panel=_LIMITS)
     ] = 0,
     acl: AclOption = True,
     trash_days: TrashOption = 1,
@@ -126,7 +129,7 @@ def format_volume(
     from keelfs.admin.volume.formatting import find_volume, require_absent, set_up_volume
 
     target = VolumeUrl.parse(url)
-    wanted = {
+    volume_settings = {
         "store": store,
         "block_bytes": parse_size(block_size),
         "inline_bytes": parse_size(inline),
@@ -138,28 +141,28 @@ def format_volume(
         "data_access": data_access or "direct",
     }
     if compression not in (None, Compression.NONE):
-        wanted["compression"] = compression
-    with asked(url, admin_at) as client:
-        former = find_volume(client, target.volume)
-        made = set_up_volume(client, target.volume, former, wanted, say, group)
-        require_absent(former)
+        volume_settings["compression"] = compression
+    with cluster_client(url, admin_at) as client:
+        existing = find_volume(client, target.volume)
+        volume = set_up_volume(client, target.volume, existing, volume_settings, say, group)
+        require_absent(existing)
     if as_json:
-        emit_json(describe(made))
+        emit_json(describe(volume))
     else:
-        key = " and encrypted; give the same key, and" if VolumeSettings.parse(made.settings_json).encryption else ";"
-        say(f"volume {made.name} is ready{key} mount it with: {command('mount', url)} MOUNTPOINT")
+        key_note = " and encrypted; give the same key, and" if VolumeSettings.parse(volume.settings_json).encryption else ";"
+        say(f"volume {volume.name} is ready{key_note} mount it with: {command('mount', url)} MOUNTPOINT")
 
 
 def list_volumes(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List the volumes of a cluster."""
     from keelfs.admin.node import all_groups
 
-    found = all_groups.volumes(server_admin_addresses(server, admin_at), partial(admin, target=server))
+    gathered = all_groups.volumes(server_admin_addresses(server, admin_at), partial(admin, target=server))
     if as_json:
-        emit_json([describe(volume) for volume in found.value])
+        emit_json([describe(volume) for volume in gathered.value])
     else:
-        _show_volumes(found.value)
-    found.require_all("volumes")
+        _show_volumes(gathered.value)
+    gathered.require_all("volumes")
 
 
 def _show_volumes(volumes: Sequence[admin_pb2.Volume]) -> None:
@@ -184,15 +187,15 @@ def _show_volumes(volumes: Sequence[admin_pb2.Volume]) -> None:
 
 def show_volume(target: TargetArgument, admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show the settings and usage of a volume."""
-    with asked(target, admin_at) as client:
+    with cluster_client(target, admin_at) as client:
         _show(client.volume(volume_of(target).volume), as_json)
 
 
 _InodesOption = Annotated[
-    str, typer.Option(help="Largest number of inodes; 0 = as the capacity implies.", rich_help_panel=_LIMITS)
+    str, typer.Option(help="Maximum number of inodes; 0 = derived from the capacity.", rich_help_panel=_LIMITS)
 ]
 _UserSnapshotsOption = Annotated[
-    int | None, typer.Option(min=0, help="Number of snapshots that each user but root may have.", rich_help_panel=_LIMITS)
+    int | None, typer.Option(min=0, help="Number of snapshots that each non-root user may have.", rich_help_panel=_LIMITS)
 ]
 _AddSourceOption = Annotated[
     list[str] | None,
@@ -217,7 +220,7 @@ _PriceOption = Annotated[
 def set_volume(
     target: TargetArgument,
     acl: Annotated[bool | None, typer.Option(help="Support POSIX ACLs.")] = None,
-    capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.", rich_help_panel=_LIMITS)] = "",
+    capacity: Annotated[str, typer.Option(help="Maximum total size; 0 = no limit.", rich_help_panel=_LIMITS)] = "",
     inodes: _InodesOption = "",
     backup_interval: Annotated[
         str, typer.Option(help="Time between earlier backups; 0 = keep only the latest state.", rich_help_panel="Backups")
@@ -240,11 +243,11 @@ def set_volume(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Change the settings of a volume. Mounts follow a change of --acl when they are mounted again."""
+    """Change the settings of a volume. A change of --acl applies to a mount only after it is mounted again."""
     from keelfs.admin.node import revoking
     from keelfs.admin.stores.moving import move
 
-    wanted = {
+    options = {
         "acl": acl,
         "capacity_bytes": parse_large_size(capacity) if capacity else None,
         "capacity_inodes": parse_count(inodes) if inodes else None,
@@ -256,64 +259,64 @@ def set_volume(
         "data_access": data_access,
         "compression": compression,
     }
-    changes: dict[str, object] = {name: value for name, value in wanted.items() if value is not None}
+    changes: dict[str, object] = {name: value for name, value in options.items() if value is not None}
     if not (changes or store or price or add_source or remove_source):
         raise ClientError("nothing to change; give an option such as --no-acl (see --help)", exit_code=ExitCode.USAGE)
-    with asked(target, admin_at) as client:
+    with cluster_client(target, admin_at) as client:
         name = volume_of(target).volume
         if add_source or remove_source:
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         if price:
             changes["prices"] = _prices(client.volume(name), price)
-        changed = client.set_volume(name, json.dumps(changes)) if changes else None
+        volume = client.set_volume(name, json.dumps(changes)) if changes else None
         if acl is not None or data_access or remove_source:
             revoking.warn_unless_copied(client, "the change", name)
         if store:
             configure_logs("warning", settings().log_format)
             move(client, name, store, say, force=force)
-        if store or changed is None:
-            changed = client.volume(name)
+        if store or volume is None:
+            volume = client.volume(name)
     if not as_json:
-        later = "; existing mounts follow when they are mounted again" if acl is not None else ""
-        say(f"volume {changed.name} is changed{later}")
+        note = "; existing mounts follow when they are mounted again" if acl is not None else ""
+        say(f"volume {volume.name} is changed{note}")
         if remove_source:
             say(f"files that still use a removed source give EIO until you add it again; see: {command('fsck', target)}")
     implied = {"store": store, "capacity_inodes": capacity}
-    _show(changed, as_json, ["name", *changes, *filter(implied.get, implied)])
+    _show(volume, as_json, ["name", *changes, *filter(implied.get, implied)])
 
 
-def _prices(volume: admin_pb2.Volume, given: list[str]) -> dict[str, float]:
+def _prices(volume: admin_pb2.Volume, arguments: list[str]) -> dict[str, float]:
     """The volume's prices after the changes that --price asks for."""
-    prices, known = prices_in(json.loads(volume.settings_json)), StoreClasses.of(volume.settings_json).known
-    for one in given:
-        if (found := re.fullmatch(r"([^=]+)=(\d*\.?\d+)?", one)) is None:
-            raise ClientError(f"--price {one} is not CLASS=PRICE, such as STANDARD=0.023", exit_code=ExitCode.USAGE)
-        name, price = found.groups()
+    prices, known_classes = prices_in(json.loads(volume.settings_json)), StoreClasses.of(volume.settings_json).known
+    for argument in arguments:
+        if (match := re.fullmatch(r"([^=]+)=(\d*\.?\d+)?", argument)) is None:
+            raise ClientError(f"--price {argument} is not CLASS=PRICE, such as STANDARD=0.023", exit_code=ExitCode.USAGE)
+        name, price = match.groups()
         if not price:
             prices.pop(name, None)
             continue
-        if name not in known:
-            say(f"{name} is a new class; the known classes of this store are {', '.join(known)}")
+        if name not in known_classes:
+            say(f"{name} is a new class; the known classes of this store are {', '.join(known_classes)}")
         prices[name] = float(price)
     return prices
 
 
 def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> list[str]:
-    """The volume's new sources. A bucket and prefix has one URL, so adding another one changes the endpoint."""
+    """Return the volume's new sources. Adding a URL for an existing bucket and prefix replaces that source's endpoint."""
     from keelfs.objects.cloud.bucket import BucketUrl
     from keelfs.objects.object_store import store_errors
 
-    def place(url: str) -> str:
+    def source_key(url: str) -> str:
         bucket = BucketUrl.of(url)
         return bucket.name(bucket.prefix)
 
     with store_errors("the source is invalid"):
-        urls = {place(url): url for url in VolumeSettings.parse(volume.settings_json).sources}
+        urls = {source_key(url): url for url in VolumeSettings.parse(volume.settings_json).sources}
         for url in removed:
-            if urls.pop(place(url), None) is None:
-                why = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
-                raise ClientError(why, exit_code=ExitCode.USAGE)
-        return list((urls | {place(url): url for url in added}).values())
+            if urls.pop(source_key(url), None) is None:
+                message = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
+                raise ClientError(message, exit_code=ExitCode.USAGE)
+        return list((urls | {source_key(url): url for url in added}).values())
 
 
 def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:
@@ -321,7 +324,7 @@ def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:
     from keelfs.admin.fsck.source import release
 
     name = VolumeUrl.parse(url).volume
-    with asked(url, admin_at) as client:
+    with cluster_client(url, admin_at) as client:
         volume = client.volume(name)
         if not volume.HasField("quarantine"):
             raise ClientError(f"volume {name} is writable already", exit_code=ExitCode.USAGE)
@@ -343,20 +346,22 @@ def move_volume(
 ) -> None:
     """Move a volume to another Raft group while it is in use (experimental).
 
-    The servers go on if you interrupt the command.
+    The servers continue if you interrupt the command.
     """
     from keelfs.admin.volume import relocation
 
     if bool(group) == abort:
         raise ClientError("give either --group or --abort", exit_code=ExitCode.USAGE)
     name = VolumeUrl.parse(url).volume
-    with asked(url, admin_at) as client:
+    with cluster_client(url, admin_at) as client:
         is_needless = relocation.rests_in(client, name, group)
         if abort:
             group = relocation.abort(client, name, force=force)
         else:
             relocation.move(client, name, group, say, force=force, replace_copy=replace_copy)
-    note = "" if not is_needless else "; no move was under way" if abort else " already"
+    note = ""
+    if is_needless:
+        note = "; no move was under way" if abort else " already"
     say(f"volume {name} is in Raft group {group}{note}")
 
 
@@ -368,14 +373,17 @@ def claim_volume(
     """Adopt a volume's objects from a lost cluster."""
     from keelfs.admin.stores.store_owner import Effort, take_ownership_at
 
-    with asked(url, admin_at) as client:
+    with cluster_client(url, admin_at) as client:
         volume = client.volume(VolumeUrl.parse(url).volume)
         take_ownership_at(client, volume, Effort.FORCED if force else Effort.ASKED)
     say(f"the objects of volume {volume.name} belong to this cluster")
 
 
-def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | None:
-    """Why the volume's objects must not be deleted with it: they are another's, or the store does not tell whose they are."""
+def _ownership_error(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | None:
+    """Try to take ownership of the volume's objects. Return the error if they have another owner, or the store fails.
+
+    After such an error, the objects must not be deleted with the volume.
+    """
     from keelfs.admin.stores.store_owner import take_ownership
     from keelfs.objects.stores import open_store
 
@@ -396,21 +404,24 @@ def destroy_volume(
 ) -> None:
     """Delete a volume, its objects and its backups. This cannot be undone."""
     name = VolumeUrl.parse(url).volume
-    if VolumeUrl.parse(url).subdir:  # in ZFS, `destroy VOLUME@NAME` deletes a snapshot
-        why = f"{url} is only a part of volume {name}; use `keelfs snapshot delete` or `keelfs file remove`, or name the volume"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
-    with asked(url, admin_at) as client:
+    if VolumeUrl.parse(url).subdir:  # a ZFS user may expect `destroy VOLUME@NAME` to delete only a snapshot
+        message = (
+            f"{url} is only a part of volume {name}; use `keelfs snapshot delete` or `keelfs file remove`, or name the volume"
+        )
+        raise ClientError(message, exit_code=ExitCode.USAGE)
+    with cluster_client(url, admin_at) as client:
         volume = client.volume(name)
         warn_if_attached(client, name)
         if not yes:
             client.destroy_volume(name, force=force, check_only=True)
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
             confirm(f"Destroy volume {name} with {inodes} inodes and {size_text(size)}?")
-        foreign = _foreign(client, volume)
-        if foreign or volume.loading:  # a repeated command would not know that the load was unfinished
+        owner_error = _ownership_error(client, volume)
+        # In one step, because a repeated command would not know that the load was unfinished.
+        if owner_error or volume.loading:
             reply = client.destroy_volume(name, force=force)
-            removed = _remove_objects(volume, foreign)
-        else:  # the record goes last, so that an interrupted command can be repeated
+            removed = _remove_objects(volume, owner_error)
+        else:  # delete the volume's record last, so that an interrupted command can be repeated
             client.destroy_volume(name, force=force, begin_only=True)
             try:
                 removed = _remove_objects(volume, None)
@@ -424,8 +435,8 @@ def destroy_volume(
         say(f"volume {name} is destroyed: {counted(reply.inodes, 'inode', 'inodes')}, {counted(removed, 'object', 'objects')}")
 
 
-def _remove_objects(volume: admin_pb2.Volume, foreign: ClientError | None) -> int:
-    """Delete the objects of a destroyed volume, say which ones stay, and return the number deleted. Raises ClientError."""
+def _remove_objects(volume: admin_pb2.Volume, owner_error: ClientError | None) -> int:
+    """Delete a destroyed volume's objects, report any that must stay, and return the number deleted. Raises ClientError."""
     from keelfs.objects import sharing
     from keelfs.objects.object_store import ObjectStoreError, store_errors
     from keelfs.objects.purge import purge_volume
@@ -434,19 +445,19 @@ def _remove_objects(volume: admin_pb2.Volume, foreign: ClientError | None) -> in
     settings = VolumeSettings.parse(volume.settings_json)
     objects, removed = settings.objects(volume.name), 0
     if volume.loading:  # it has adopted nothing yet, and the dump may be loaded again
-        objects = replace(objects, origins={number: one._replace(owned=False) for number, one in objects.origins.items()})
-    if isinstance(foreign, ObjectStoreError):
+        objects = replace(objects, origins={number: origin._replace(owned=False) for number, origin in objects.origins.items()})
+    if isinstance(owner_error, ObjectStoreError):
         raise ClientError(
-            f"the volume is destroyed, but none of its objects were removed from {settings.store_url}: {foreign}. Unless "
+            f"the volume is destroyed, but none of its objects were removed from {settings.store_url}: {owner_error}. Unless "
             f"another volume has adopted them, remove those below {objects.prefix}/ with the store's own tools."
         )
-    if foreign:
-        say(f"no objects were removed: {foreign}")
+    if owner_error:
+        say(f"no objects were removed: {owner_error}")
     else:
         removed = purge_volume(settings.store_url, objects, settings.uuid)
         with store_errors(), closing(open_store(settings.store_url)) as store:
-            if kept := [f"{prefix}/" for prefix in objects.owned() if sharing.last_shared(store, prefix)]:
-                say(f"objects below {', '.join(kept)} stay for a copy of the volume, or for the backups of a lost cluster")
+            if prefixes := [f"{prefix}/" for prefix in objects.owned() if sharing.last_shared(store, prefix)]:
+                say(f"objects below {', '.join(prefixes)} stay for a copy of the volume, or for the backups of a lost cluster")
         for prefix in sorted({origin.prefix for origin in objects.origins.values() if not origin.owned}):
             say(
                 f"the original's objects below {prefix}/ stay; `keelfs gc URL --delete` on the original frees those that only "

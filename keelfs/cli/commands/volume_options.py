@@ -1,4 +1,4 @@
-"""Options for a volume's settings. They are not in shared_options.py, because their types import the code for objects."""
+"""Options for a volume's settings. They are separate from shared_options.py because they import object store code."""
 
 from __future__ import annotations
 

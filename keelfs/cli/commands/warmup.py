@@ -37,20 +37,22 @@ def warmup(
     check: Annotated[bool, typer.Option("--check", help="Only report how much is cached.")] = False,
     evict: Annotated[bool, typer.Option("--evict", help="Remove the files from the cache, and their pins.")] = False,
     group: Annotated[bool, typer.Option("--group", help="Use the caches of the mount's group, not its own.")] = False,
-    jobs: Annotated[int, typer.Option("-j", "--jobs", help="Requests to the mount at a time.", min=1, max=256)] = 16,
+    jobs: Annotated[int, typer.Option("-j", "--jobs", help="Number of concurrent requests.", min=1, max=256)] = 16,
     part: PartOption = "0/1",
     as_json: JsonOption = False,
 ) -> None:
     """Load files into a mount's disk cache. After an interruption, the same command fetches only what is missing."""
-    action, own = _action(pin=pin, check=check, evict=evict, group=group), Part.parse(part)
+    action = _action(pin=pin, check=check, evict=evict, group=group)
+    own_part = Part.parse(part)
     if not paths and not files_from:
         raise ClientError("name files or directories on a mount, or use --files-from", exit_code=ExitCode.USAGE)
     began_s, report = time.monotonic(), WarmupReport()
     with err.status("looking for files"):
-        files = list(warming.find_files([*(paths or ()), *_listed(files_from)], report))
+        files = list(warming.find_files([*(paths or ()), *_read_paths(files_from)], report))
     if not (files or report.failed or evict):  # a job that depends on this command must not start without its data
         report.stopped = "found no files; check the paths"
-    files = warming.divided(files, own, by_piece=group)  # a pin and a passthrough copy are for a whole file
+    # Split files only for a group, because pins and passthrough copies apply to whole files.
+    files = warming.divided(files, own_part, by_piece=group)
     _run(files, action, jobs, report)
     if not (check or evict or report.stopped):
         _confirm(files, jobs, report, group=group)
@@ -74,33 +76,37 @@ def _action(*, pin: bool, check: bool, evict: bool, group: bool) -> CacheAction:
     return CacheAction(f"group-{name}" if group else name)
 
 
-def _listed(name: str) -> list[str]:
-    """The paths in a file: one on each line, or separated by NUL."""
+def _read_paths(name: str) -> list[str]:
+    """Read paths from the file `name`, or from stdin for "-". They are separated by newlines or by NUL."""
     if not name:
         return []
     try:
         text = sys.stdin.buffer.read() if name == "-" else Path(name).read_bytes()
     except OSError as error:
         raise ClientError(f"cannot read {name}: {error.strerror}", exit_code=ExitCode.USAGE) from error
-    return [os.fsdecode(one) for one in (text.split(b"\0") if b"\0" in text else text.splitlines()) if one]
+    return [os.fsdecode(path) for path in (text.split(b"\0") if b"\0" in text else text.splitlines()) if path]
 
 
 def _run(files: list[WarmupFile], action: CacheAction, jobs: int, report: WarmupReport) -> None:
-    with rate_progress(action, sum(one.size // one.part.count for one in files)) as advance:
+    with rate_progress(action, sum(file.size // file.part.count for file in files)) as advance:
         warming.run(files, action, jobs, report, advance)
 
 
 def _confirm(files: list[WarmupFile], jobs: int, report: WarmupReport, *, group: bool) -> None:
-    """Check what is still cached, since later files may have evicted earlier ones. Other members' evictions are unknown."""
+    """Recheck how much is cached, because later files may have evicted earlier ones.
+
+    A cache group is always rechecked, because the evictions of its other members are unknown. Without a group, the mount is
+    notified if all files are cached.
+    """
     if group or report.has_evicted:
-        now = WarmupReport()
+        recheck = WarmupReport()
         _run(
-            [one for one in files if one.path not in report.failed],
+            [file for file in files if file.path not in report.failed],
             CacheAction.GROUP_CHECK if group else CacheAction.CHECK,
             jobs,
-            now,
+            recheck,
         )
-        report.cached = min(report.cached, report.stored - (now.stored - now.cached))
+        report.cached = min(report.cached, report.stored - (recheck.stored - recheck.cached))
     if not group and report.cached == report.stored:
         with err.status("finishing"):
             warming.finish(files, report)
@@ -131,9 +137,9 @@ def _show(files: int, report: WarmupReport, seconds: float, *, check: bool, evic
 
 
 def _show_failures(report: WarmupReport) -> None:
-    for path, why in report.failures:
-        if why != report.stopped:
-            fail(f"{path}: {why}")
+    for path, reason in report.failures:
+        if reason != report.stopped:
+            fail(f"{path}: {reason}")
     if report.stopped:
         fail(f"stopped early: {report.stopped}")
     elif len(report.failed) > len(report.failures):
@@ -154,5 +160,5 @@ def _describe(files: int, report: WarmupReport, seconds: float, *, evict: bool) 
         "seconds": round(seconds, 3),
         "stopped": report.stopped or None,
         "failed": len(report.failed),
-        "failures": [{"path": path, "why": why} for path, why in report.failures],
+        "failures": [{"path": path, "why": reason} for path, reason in report.failures],
     }

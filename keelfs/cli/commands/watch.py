@@ -1,4 +1,4 @@
-"""`keelfs watch`: who did what to which path, when."""
+"""`keelfs watch`: prints the changes in the changelog, with their time, path and author."""
 
 from __future__ import annotations
 
@@ -27,18 +27,20 @@ from keelfs.mount_client import MountCalls, calls_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2
 
-_ATTACHED_MAX = 32  # each is a stream of its own
+_ATTACHED_MAX = 32  # each attached volume needs its own stream
 
 
 def line(change: Change) -> str:
-    """A change as a line of text. Names that could send control characters to a terminal are shown as Python bytes."""
+    """Format a change as a line of text. Names with control characters are escaped, to protect the terminal."""
     parts = [time_text(change.time_ns).removesuffix(" UTC")[:-6], f"{change.position!s:>10}", f"{change.op:<13}"]
-    parts.append(" -> ".join(_shown(change.volume, path) for path in (change.path, change.new_path) if path is not None))
+    parts.append(" -> ".join(_path_text(change.volume, path) for path in (change.path, change.new_path) if path is not None))
     if change.path is None and change.ino:
         parts.append(f"{change.volume}:inode {change.ino}")
     elif change.path is None:
         parts.append(change.volume)
-    parts.append(" ".join(f"{key}={_detail(key, value)}" for key, value in change.details.items() if not _is_tedious(key)))
+    parts.append(
+        " ".join(f"{key}={_detail(key, value)}" for key, value in change.details.items() if not _is_hidden_detail(key))
+    )
     if change.uid is not None:
         parts.append(f"by uid {change.uid}")
     if change.identity:
@@ -52,7 +54,7 @@ def line(change: Change) -> str:
     return "  ".join(part for part in parts if part)
 
 
-def _is_tedious(key: str) -> bool:
+def _is_hidden_detail(key: str) -> bool:
     return key in {"umask", "settings_json"} or key.endswith("_ns")
 
 
@@ -60,7 +62,7 @@ def _detail(key: str, value: object) -> str:
     return f"{value & 0o7777:04o}" if key == "mode" and isinstance(value, int) else plain(str(value))
 
 
-def _shown(volume: str, path: bytes) -> str:
+def _path_text(volume: str, path: bytes) -> str:
     return f"{volume}:{plain(os.fsdecode(path))}"
 
 
@@ -68,14 +70,14 @@ def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
     if as_json:
         emit_json(fields_of(reply))
         return
-    keep = f"at most {size_text(reply.bytes_max)}" + (f", {reply.keep_ms / 86_400_000:g} days" if reply.keep_ms else "")
+    retention = f"at most {size_text(reply.bytes_max)}" + (f", {reply.keep_ms / 86_400_000:g} days" if reply.keep_ms else "")
     emit_fields(
         (
             ("first", reply.first),
             ("last", reply.last),
             ("since", time_text(reply.first_ns) if reply.first_ns else "no records yet"),
             ("size", size_text(reply.bytes)),
-            ("kept", keep),
+            ("kept", retention),
             ("readers", reply.readers),
         )
     )
@@ -90,9 +92,9 @@ def _client(target: str, admin_at: str) -> FileCalls:
 
 
 def _has_groups(server: str, admin_at: str) -> bool:
-    from keelfs.admin_client import asked  # slow to import
+    from keelfs.admin_client import cluster_client  # slow to import
 
-    with contextlib.suppress(ClientError), asked(server, admin_at) as client:  # the reader reports it
+    with contextlib.suppress(ClientError), cluster_client(server, admin_at) as client:  # the watch itself reports errors
         return bool(client.groups())
     return False
 
@@ -116,20 +118,20 @@ def watch(
     admin_at: AdminOption = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write one JSON object per change.")] = False,
 ) -> None:
-    """Show who changes which path, as it happens or from the changelog. Ctrl-C ends it."""
+    """Show who changes which path, as it happens or from the changelog. Ctrl-C stops it."""
     if only_range and (after or history or everything):
         raise ClientError("--range shows no changes; leave out --after, --history and --all", exit_code=ExitCode.USAGE)
     if cross and (after or only_range or not names_volume(target)):
-        why = "--cross-junctions needs a directory, and no --after or --range: each Raft group has its own positions"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = "--cross-junctions needs a directory, and no --after or --range: each Raft group has its own positions"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     begin = Position.parse(after) if after else None
     if only_range or (history and begin is None):
         with contextlib.closing(_client(target, admin_at)) as client:
-            recorded = client.changelog_stat(target_url(target).volume if names_volume(target) else "")
+            log_range = client.changelog_stat(target_url(target).volume if names_volume(target) else "")
         if only_range:
-            _show_range(recorded, as_json)
+            _show_range(log_range, as_json)
             return
-        begin = Position(recorded.first - 1)
+        begin = Position(log_range.first - 1)
     volume, path = "", b""
     if names_volume(target):
         url = target_url(target)
@@ -141,35 +143,39 @@ def watch(
         say("this shows only the volumes of one Raft group; name a volume, or a node's address for another group")
     with Changes(reader, volume=volume, path=path, after=begin, done=not everything, once=history) as changes:
         attached = junction.below(reader, volume, path, cross=cross) if volume else []
-        junction.say_stops("the watch", [] if cross else attached)
+        junction.report_skipped("the watch", [] if cross else attached)
         if cross and not history and len(attached) > _ATTACHED_MAX:
             raise ClientError(f"more than {_ATTACHED_MAX} volumes are attached there; watch the server instead")
 
-        def of_tree(name: str, top: bytes, below: str) -> Iterator[Change]:
-            client = calls_for(os.path.join(target, below) if isinstance(reader, MountCalls) else target, admin_at)
+        def watch_tree(name: str, top: bytes, relative_path: str) -> Iterator[Change]:
+            client = calls_for(os.path.join(target, relative_path) if isinstance(reader, MountCalls) else target, admin_at)
             first = Position(client.changelog_stat(name).first - 1) if history else None
-            with Changes(client, volume=name, path=top, after=first, done=not everything, once=history) as its:
-                yield from its
+            with Changes(client, volume=name, path=top, after=first, done=not everything, once=history) as tree_changes:
+                yield from tree_changes
 
-        # With threads, `changes` could not be closed while one of them reads it.
-        sources = [of_tree(volume, path, ""), *(of_tree(one.volume, b"", one.path) for one in attached)] if cross else [changes]
+        # With `cross`, threads read the sources. They must not use `changes`, which could not be closed during their read.
+        sources = (
+            [watch_tree(volume, path, ""), *(watch_tree(attachment.volume, b"", attachment.path) for attachment in attached)]
+            if cross
+            else [changes]
+        )
         for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else line(change), flush=not history)
 
 
 def _merged(sources: Sequence[Iterator[Change]]) -> Iterator[Change]:
-    """The changes of endless sources as they come. The first error ends them."""
-    waiting = queue.Queue[Change | Exception](_ATTACHED_MAX)
+    """Merge endless streams of changes in order of arrival. Raises the first error of any stream."""
+    arrivals = queue.Queue[Change | Exception](_ATTACHED_MAX)
 
     def read(source: Iterator[Change]) -> None:
         try:
             for change in source:
-                waiting.put(change)
+                arrivals.put(change)
         except Exception as error:
-            waiting.put(error)
+            arrivals.put(error)
 
     for source in sources:
         threading.Thread(target=read, args=(source,), daemon=True).start()
-    while not isinstance(found := waiting.get(), Exception):
-        yield found
-    raise found
+    while not isinstance(arrival := arrivals.get(), Exception):
+        yield arrival
+    raise arrival

@@ -1,4 +1,4 @@
-"""Asks a cluster for its health, its activity and its mounts, again and again, whichever node leads."""
+"""Polls a cluster for its health, activity and mounts, across changes of leader."""
 
 from __future__ import annotations
 
@@ -18,23 +18,26 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.protos import activity_pb2, admin_pb2
 
-_LEADER_S: Final = 10.0
+_LEADER_TIMEOUT_S: Final = 10.0
 _ELECTION_S: Final = 1.0  # a longer wait would leave an outdated view on the screen
 
 
 class Reading(NamedTuple):
-    """One poll of the cluster. `view` is None if no node answers. `error`: why `overview` and `mounts` are empty."""
+    """One poll of the cluster. `view` is None if no node answers. If `error` is set, `overview` and `mounts` are empty."""
 
     time_s: float
     view: ClusterView | None
     overview: activity_pb2.OverviewReply
     mounts: activity_pb2.MountsReply
     error: ClientError | None = None
-    missing: tuple[str, ...] = ()  # about the Raft groups that have a leader and did not answer
+    missing: tuple[str, ...] = ()  # a message for each Raft group that has a leader but did not answer
 
 
 class ClusterPoller:
-    """Keeps its connections until `close`. `addresses`: of the admin port. `target`: as in `client_for`. `volume` "": all."""
+    """Polls a cluster at the admin `addresses`, and keeps its connections open until `close`.
+
+    `target` selects the TLS settings, as in `client_for`. An empty `volume` means all volumes.
+    """
 
     def __init__(self, addresses: Sequence[str], target: str, volume: str) -> None:
         self._addresses = list(addresses)
@@ -44,7 +47,7 @@ class ClusterPoller:
         self._clients: dict[tuple[tuple[str, ...], float], AdminClient] = {}
 
     def close(self) -> None:
-        for client in list(self._clients.values()):  # a reading may be under way
+        for client in list(self._clients.values()):  # a copy, because a poll in progress may add clients
             client.close()
 
     def _client(self, addresses: tuple[str, ...], timeout_s: float) -> AdminClient:
@@ -62,15 +65,18 @@ class ClusterPoller:
             view = cluster_view.look_at_groups(self._addresses, self._node, self._groups)
             self._addresses = list(dict.fromkeys([*self._addresses, *(node.admin for node in view.nodes)]))
             self._groups = view.listed
-            if not any(one.leader for one in view.groups):
+            if not any(group.leader for group in view.groups):
                 raise ClientError("only a leader knows the activity, and there is none now", exit_code=ExitCode.UNAVAILABLE)
             request = activity_pb2.MountsRequest(volume=self._volume, sort=sort, limit=limit)
             if view.others and not self._volume:
-                groups = Leaders(view.with_leaders, lambda at: nullcontext(self._client(tuple(at), _LEADER_S)))
-                seen, mounts = groups.overview(), groups.mounts(request)
-                return Reading(time.time(), view, seen.value, mounts.value, None, tuple(seen.notes() or mounts.notes()))
-            leaders = [one.leader_first[0] for one in view.groups if one.leader]  # any of them refers to the volume's
-            leader = self._client(tuple(leaders), _LEADER_S)
+                groups = Leaders(
+                    view.with_leaders, lambda addresses: nullcontext(self._client(tuple(addresses), _LEADER_TIMEOUT_S))
+                )
+                overview, mounts = groups.overview(), groups.mounts(request)
+                return Reading(time.time(), view, overview.value, mounts.value, None, tuple(overview.notes() or mounts.notes()))
+            # Any leader will do, because it refers the call to the volume's Raft group.
+            leaders = [group.leader_first[0] for group in view.groups if group.leader]
+            leader = self._client(tuple(leaders), _LEADER_TIMEOUT_S)
             return Reading(time.time(), view, leader.overview(self._volume), leader.mounts(request))
         except ClientError as error:
             return Reading(time.time(), view, activity_pb2.OverviewReply(), activity_pb2.MountsReply(), error)
@@ -81,7 +87,7 @@ def describe(reading: Reading) -> dict[str, Any]:
     assert reading.view is not None
     verdict = judge(reading.view)
     health = {"health": verdict.level.value, "leader": reading.view.leader, "problems": [*map(asdict, verdict.problems)]}
-    seen = fields_of(reading.overview, "counts")  # which only serve to add rates up
-    if not seen["groups"]:
-        del seen["groups"]
-    return health | seen | {"mounts": [fields_of(one, "counts") for one in reading.mounts.mounts]}
+    overview = fields_of(reading.overview, "counts")  # omit the raw counts, which only serve to merge rates
+    if not overview["groups"]:
+        del overview["groups"]
+    return health | overview | {"mounts": [fields_of(mount, "counts") for mount in reading.mounts.mounts]}

@@ -1,4 +1,4 @@
-"""Lays a reading out as lines that fit a terminal. Narrow ones lose columns, and low ones lose the last rows of each table."""
+"""Lays out a reading to fit a terminal. A narrow terminal drops columns, and a short one the last rows of each table."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from keelfs.cli.top.readings import Reading
     from keelfs.protos import activity_pb2 as pb
 
-#: The orders of MountsRequest, by the key that chooses each.
+#: The sort orders of MountsRequest, by their keyboard shortcut.
 SORT_KEYS: Final = {"l": "latency", "o": "operations", "r": "read", "w": "written", "e": "errors", "c": "hits", "h": "host"}
 _KEYS_HELP: Final = "q quit   sort: l latency  o ops  r read  w written  e errors  c cache  h host"
 _COLORS: Final = {Level.OK: "green", Level.UNKNOWN: "yellow", Level.DEGRADED: "yellow", Level.DOWN: "red"}
@@ -47,7 +47,9 @@ def _size(value: float) -> str:
 
 
 class _Column(NamedTuple):
-    """The first column is a name, which is cut if need be. Of the others, those with the highest `rank` are dropped first."""
+    """A column of a table. In a narrow terminal, the first column is truncated, and the others are dropped by `rank`, highest
+    first.
+    """
 
     title: str
     cell: Callable[[Any], str]
@@ -59,70 +61,72 @@ def _with_claim(claim: str, name: str) -> str:
     return f"{claim} ({name})" if claim else name
 
 
-def _directory(one: pb.Directory) -> str:
-    return _with_claim(one.claim, f"{one.volume}:{one.path.decode('utf-8', 'backslashreplace') or f'inode {one.ino}'}")
+def _directory(directory: pb.Directory) -> str:
+    path = directory.path.decode("utf-8", "backslashreplace") or f"inode {directory.ino}"
+    return _with_claim(directory.claim, f"{directory.volume}:{path}")
 
 
-def _mount(one: pb.Mount) -> str:
-    return "! " * bool(one.hints) + _with_claim(one.claim, f"{one.host}:{one.mountpoint}" if one.host else one.client)
+def _mount(mount: pb.Mount) -> str:
+    name = f"{mount.host}:{mount.mountpoint}" if mount.host else mount.client
+    return ("! " if mount.hints else "") + _with_claim(mount.claim, name)
 
 
-def _user(one: pb.UserLoad) -> str:
-    name = "unknown" if one.uid == UNKNOWN_UID else USERS.name(one.uid)
-    return f"{name}, {one.job}" if one.job else name
+def _user(load: pb.UserLoad) -> str:
+    name = "unknown" if load.uid == UNKNOWN_UID else USERS.name(load.uid)
+    return f"{name}, {load.job}" if load.job else name
 
 
 _OPERATIONS: Final = (
-    _Column("OPERATIONS", lambda it: f"{it[0]:<7}{it[1].operation or 'all'}"),
-    _Column("per s", lambda it: _number(it[1].per_s)),
-    _Column("mean", lambda it: _duration(it[1].mean_s)),
-    _Column("median", lambda it: _duration(it[1].p50_s), 2),
-    _Column("99%", lambda it: _duration(it[1].p99_s), 1),
+    _Column("OPERATIONS", lambda row: f"{row[0]:<7}{row[1].operation or 'all'}"),
+    _Column("per s", lambda row: _number(row[1].per_s)),
+    _Column("mean", lambda row: _duration(row[1].mean_s)),
+    _Column("median", lambda row: _duration(row[1].p50_s), 2),
+    _Column("99%", lambda row: _duration(row[1].p99_s), 1),
 )
 _GROUPS: Final = (
-    _Column("RAFT GROUPS", lambda it: f"{it.number}{' (draining)' * it.draining}"),
-    _Column("CPU", lambda it: f"{it.cpu_ratio:.0%}"),
-    _Column("requests/s", lambda it: _number(it.requests_per_s), 1),
-    _Column("mounts", lambda it: str(it.sessions), 3),
-    _Column("volumes", lambda it: str(it.volumes), 4),
-    _Column("inodes", lambda it: _number(it.inodes) if it.inodes >= 10 else str(it.inodes), 5),
-    _Column("busiest volume", lambda it: it.busiest[0].name if it.busiest else "-", 2),
+    _Column("RAFT GROUPS", lambda group: f"{group.number}{' (draining)' * group.draining}"),
+    _Column("CPU", lambda group: f"{group.cpu_ratio:.0%}"),
+    _Column("requests/s", lambda group: _number(group.requests_per_s), 1),
+    _Column("mounts", lambda group: str(group.sessions), 3),
+    _Column("volumes", lambda group: str(group.volumes), 4),
+    _Column("inodes", lambda group: _number(group.inodes) if group.inodes >= 10 else str(group.inodes), 5),
+    _Column("busiest volume", lambda group: group.busiest[0].name if group.busiest else "-", 2),
 )
 _HOT: Final = (
     _Column("HOT DIRECTORIES", _directory),
-    _Column("changes/s", lambda it: _number(it.changes_per_s)),
-    _Column("mounts", lambda it: str(it.mounts), 1),
+    _Column("changes/s", lambda directory: _number(directory.changes_per_s)),
+    _Column("mounts", lambda directory: str(directory.mounts), 1),
 )
 _GROWING: Final = (
     _Column("GROWING DIRECTORIES", _directory),
-    _Column("bytes/s", lambda it: _size(it.bytes_per_s)),
-    _Column("inodes/s", lambda it: _number(it.inodes_per_s), 1),
-    _Column("size", lambda it: _size(it.bytes), 2),
+    _Column("bytes/s", lambda directory: _size(directory.bytes_per_s)),
+    _Column("inodes/s", lambda directory: _number(directory.inodes_per_s), 1),
+    _Column("size", lambda directory: _size(directory.bytes), 2),
 )
 _USERS: Final = (
     _Column("USERS AND JOBS", _user),
-    _Column("ops/s", lambda it: _number(it.operations_per_s)),
-    _Column("read/s", lambda it: _size(it.read_bytes_per_s), 2),
-    _Column("written/s", lambda it: _size(it.written_bytes_per_s), 1),
+    _Column("ops/s", lambda load: _number(load.operations_per_s)),
+    _Column("read/s", lambda load: _size(load.read_bytes_per_s), 2),
+    _Column("written/s", lambda load: _size(load.written_bytes_per_s), 1),
 )
 _MOUNTS: Final = (
     _Column("MOUNTS", _mount, sort="host"),
-    _Column("volume", lambda it: it.volume, 7),
-    _Column("ops/s", lambda it: _number(it.all.per_s), 1, "operations"),
-    _Column("mean", lambda it: _duration(it.all.mean_s), 0, "latency"),
-    _Column("99%", lambda it: _duration(it.all.p99_s), 8),
-    _Column("metadata", lambda it: _duration(it.meta.mean_s), 6),
-    _Column("store", lambda it: _duration(it.store.mean_s), 5),
-    _Column("read/s", lambda it: _size(it.read_bytes_per_s), 2, "read"),
-    _Column("written/s", lambda it: _size(it.written_bytes_per_s), 2, "written"),
-    _Column("errors/s", lambda it: _number(it.errors_per_s + it.store_errors_per_s), 3, "errors"),
-    _Column("cache", lambda it: f"{it.cache_hit_ratio:.0%}" if it.HasField("cache_hit_ratio") else "-", 4, "hits"),
-    _Column("CPU", lambda it: f"{it.cpu_ratio:.0%}", 9),
+    _Column("volume", lambda mount: mount.volume, 7),
+    _Column("ops/s", lambda mount: _number(mount.all.per_s), 1, "operations"),
+    _Column("mean", lambda mount: _duration(mount.all.mean_s), 0, "latency"),
+    _Column("99%", lambda mount: _duration(mount.all.p99_s), 8),
+    _Column("metadata", lambda mount: _duration(mount.meta.mean_s), 6),
+    _Column("store", lambda mount: _duration(mount.store.mean_s), 5),
+    _Column("read/s", lambda mount: _size(mount.read_bytes_per_s), 2, "read"),
+    _Column("written/s", lambda mount: _size(mount.written_bytes_per_s), 2, "written"),
+    _Column("errors/s", lambda mount: _number(mount.errors_per_s + mount.store_errors_per_s), 3, "errors"),
+    _Column("cache", lambda mount: f"{mount.cache_hit_ratio:.0%}" if mount.HasField("cache_hit_ratio") else "-", 4, "hits"),
+    _Column("CPU", lambda mount: f"{mount.cpu_ratio:.0%}", 9),
 )
 
 
 def _name_cell(name: str, cells: int) -> str:
-    """Fit a name into its cell. A long one loses its middle: both a host and the last part of a path matter."""
+    """Fit a name into its cell. Elide the middle of a long name, because both the host and the end of a path matter."""
     if cell_len(name) > cells:
         head, tail = name[: cells // 2], name[-cells:]
         while cell_len(head) + cell_len(tail) >= cells and (head or tail):
@@ -132,26 +136,29 @@ def _name_cell(name: str, cells: int) -> str:
 
 
 def _table(columns: Sequence[_Column], rows: Sequence[Any], width: int, sort: str = "") -> list[Text]:
-    cells = {one: [one.title, *(plain(one.cell(row)) for row in rows)] for one in columns}
-    widths = {one: max(map(cell_len, cells[one])) for one in columns}
+    cells = {column: [column.title, *(plain(column.cell(row)) for row in rows)] for column in columns}
+    widths = {column: max(map(cell_len, cells[column])) for column in columns}
     name, *others = columns
 
     def available() -> int:
-        return width - sum(widths[one] + len(_GAP) for one in others)
+        return width - sum(widths[column] + len(_GAP) for column in others)
 
     while others and available() < min(widths[name], _NAME_CELLS_MIN):
-        others.remove(max(others, key=lambda one: -1 if sort and one.sort == sort else one.rank))
+        others.remove(max(others, key=lambda column: -1 if sort and column.sort == sort else column.rank))
     name_cells = max(min(available(), max(widths[name], _NAME_CELLS_MIN)), 1)
     lines = []
-    for at in range(len(rows) + 1):
-        parts = {name: _name_cell(cells[name][at], name_cells)} | {one: cells[one][at].rjust(widths[one]) for one in others}
-        styled = [Text(part, "reverse" if not at and sort and one.sort == sort else "") for one, part in parts.items()]
-        lines.append(Text(_GAP, "" if at else "bold").join(styled))
+    for index in range(len(rows) + 1):
+        parts = {name: _name_cell(cells[name][index], name_cells)} | {
+            column: cells[column][index].rjust(widths[column]) for column in others
+        }
+        styled = [Text(part, "reverse" if not index and sort and column.sort == sort else "") for column, part in parts.items()]
+        lines.append(Text(_GAP, "" if index else "bold").join(styled))
     return lines
 
 
 def _header(reading: Reading, volume: str) -> list[Text]:
-    view, seen, now = reading.view, reading.overview, time.strftime("%H:%M:%S", time.localtime(reading.time_s))
+    view, overview = reading.view, reading.overview
+    now = time.strftime("%H:%M:%S", time.localtime(reading.time_s))
     if view is None:
         return [Text.assemble(f"{now}  ", ("no node answers", "bold red"))]
     verdict = judge(view)
@@ -159,15 +166,15 @@ def _header(reading: Reading, volume: str) -> list[Text]:
     facts = [f"leader {view.leader or 'none'}", f"{verdict.working} of {counted(len(view.voters), 'voter', 'voters')}"]
     facts = [summary(view)] if view.others else facts
     if reading.error is None:
-        facts += [counted(seen.sessions, "mount", "mounts") + (f" of {volume}" if volume else "")]
+        facts += [counted(overview.sessions, "mount", "mounts") + (f" of {volume}" if volume else "")]
     first = Text.assemble(f"{now}  ", (level.value, f"bold {_COLORS[level]}"), plain(f": {', '.join(facts)}"))
-    rates = f"read {_size(seen.read_bytes_per_s)}/s, written {_size(seen.written_bytes_per_s)}/s"
-    second = Text(f"last {seen.window_ms / 1000:.0f} s: {rates}, store errors {_number(seen.store_errors_per_s)}/s")
+    rates = f"read {_size(overview.read_bytes_per_s)}/s, written {_size(overview.written_bytes_per_s)}/s"
+    second = Text(f"last {overview.window_ms / 1000:.0f} s: {rates}, store errors {_number(overview.store_errors_per_s)}/s")
     return [first, second] if reading.error is None else [first]
 
 
 def _notes(reading: Reading, width: int) -> list[Text]:
-    """The lines that say what is wrong. Advice follows the hints that it is for."""
+    """Return the lines for problems and hints. Hints with the same advice are grouped, followed by that advice."""
     problems = [*(judge(reading.view).problems if reading.view is not None else ()), *filter(None, [reading.error])]
     problems += reading.missing
     hints = reading.overview.hints
@@ -179,33 +186,33 @@ def _notes(reading: Reading, width: int) -> list[Text]:
     return [Text(line, style) for line, style in wrapped]
 
 
-def _operations(seen: pb.OverviewReply, count: int) -> list[tuple[str, pb.Rate]]:
-    """The busiest of each place, grouped by place."""
-    places = {"mounts": seen.at_mounts, "leader": seen.at_leader, "store": seen.at_store}
+def _operations(overview: pb.OverviewReply, count: int) -> list[tuple[str, pb.Rate]]:
+    """Return up to `count` rows with the busiest operations at the mounts, the leader and the store, in that order."""
+    places = {"mounts": overview.at_mounts, "leader": overview.at_leader, "store": overview.at_store}
     counts = _shares([len(rates) for rates in places.values()], count)
-    return [(place, one) for (place, rates), shown in zip(places.items(), counts, strict=True) for one in rates[:shown]]
+    return [(place, rate) for (place, rates), limit in zip(places.items(), counts, strict=True) for rate in rates[:limit]]
 
 
-def _shares(wanted: Sequence[int], available: int, weights: Sequence[int] = ()) -> list[int]:
-    """Divide `available` in rounds. In each, everyone gets its weight, or what it still wants."""
-    given = [0] * len(wanted)
-    turns = [at for at in range(len(wanted)) for _ in range(weights[at] if weights else 1)]
-    for at in itertools.cycle(turns):
-        if available <= 0 or given == list(wanted):
+def _shares(demands: Sequence[int], available: int, weights: Sequence[int] = ()) -> list[int]:
+    """Divide `available` among `demands` by weighted round-robin. No share exceeds its demand."""
+    shares = [0] * len(demands)
+    turns = [index for index in range(len(demands)) for _ in range(weights[index] if weights else 1)]
+    for index in itertools.cycle(turns):
+        if available <= 0 or shares == list(demands):
             break
-        if given[at] < wanted[at]:
-            given[at] += 1
+        if shares[index] < demands[index]:
+            shares[index] += 1
             available -= 1
-    return given
+    return shares
 
 
 def lines_of(reading: Reading, volume: str, sort: str, width: int, height: int | None) -> list[Text]:
-    """Lay out the screen. With `height` None: everything, and no help for the keys."""
-    seen, mounts = reading.overview, reading.mounts.mounts
+    """Lay out the screen. If `height` is None, include all rows and omit the help line."""
+    overview, mounts = reading.overview, reading.mounts.mounts
     header, notes = _header(reading, volume), _notes(reading, max(width, 10))
-    operations = len(seen.at_mounts) + len(seen.at_leader) + len(seen.at_store)
-    groups = sorted(seen.groups, key=lambda one: -one.cpu_ratio)
-    counts = [len(notes), operations, len(mounts), len(seen.growing), len(seen.hot), len(groups), len(seen.users)]
+    operations = len(overview.at_mounts) + len(overview.at_leader) + len(overview.at_store)
+    groups = sorted(overview.groups, key=lambda group: -group.cpu_ratio)
+    counts = [len(notes), operations, len(mounts), len(overview.growing), len(overview.hot), len(groups), len(overview.users)]
     tables = sum(map(bool, counts[1:]))
     is_spaced = height is None or height >= 30
     if height is not None:
@@ -213,16 +220,17 @@ def lines_of(reading: Reading, volume: str, sort: str, width: int, height: int |
     lines = [*header, *notes[: counts[0]]]
     for columns, rows in (
         (_GROUPS, groups[: counts[5]]),
-        (_OPERATIONS, _operations(seen, counts[1])),
-        (_GROWING, seen.growing[: counts[3]]),
-        (_HOT, seen.hot[: counts[4]]),
-        (_USERS, seen.users[: counts[6]]),
+        (_OPERATIONS, _operations(overview, counts[1])),
+        (_GROWING, overview.growing[: counts[3]]),
+        (_HOT, overview.hot[: counts[4]]),
+        (_USERS, overview.users[: counts[6]]),
         (_MOUNTS, mounts[: counts[2]]),
     ):
         if rows:
             lines += [Text()] * is_spaced + _table(columns, rows, width, sort)
     if height is not None:
-        lines = [*(lines + [Text()] * height)[: max(height - 1, 1)], Text(_KEYS_HELP, "dim")][:height]
+        padded = lines + [Text()] * height
+        lines = [*padded[: max(height - 1, 1)], Text(_KEYS_HELP, "dim")][:height]
     for line in lines:
         line.truncate(width, overflow="ellipsis")
     return lines

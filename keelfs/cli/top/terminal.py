@@ -1,4 +1,4 @@
-"""The live view. A thread takes the readings, so that keys and resizing work while a node does not answer."""
+"""The live view. A thread polls the cluster, so that keys and resizing still work while a node does not answer."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ from keelfs.base.terminal import out
 from keelfs.cli.top.readings import ClusterPoller, Reading
 from keelfs.cli.top.screen import SORT_KEYS, lines_of
 
-_LOOK_S: Final = 0.1
-_CONTROL_CHARACTERS: Final = 6  # their position in the attributes of a terminal
+_KEY_POLL_S: Final = 0.1
+_CONTROL_CHARACTERS: Final = 6  # their index in the result of tcgetattr
 
 
 @contextlib.contextmanager
-def _single_keys(fd: int) -> Iterator[None]:
-    """Deliver keys at once and without echo. Ctrl-Z is off, because it would leave the shell with our screen."""
-    before = termios.tcgetattr(fd)
+def _cbreak_mode(fd: int) -> Iterator[None]:
+    """Deliver keys at once and without echo. Ctrl-Z is disabled, because it would leave the shell on the alternate screen."""
+    original = termios.tcgetattr(fd)
     try:
         tty.setcbreak(fd)
-        changed = termios.tcgetattr(fd)
-        changed[_CONTROL_CHARACTERS][termios.VSUSP] = b"\0"
-        termios.tcsetattr(fd, termios.TCSANOW, changed)
+        attributes = termios.tcgetattr(fd)
+        attributes[_CONTROL_CHARACTERS][termios.VSUSP] = b"\0"
+        termios.tcsetattr(fd, termios.TCSANOW, attributes)
         yield
     finally:
         with contextlib.suppress(termios.error):  # the terminal is gone
-            termios.tcsetattr(fd, termios.TCSAFLUSH, before)
+            termios.tcsetattr(fd, termios.TCSAFLUSH, original)
 
 
 class LiveView:
@@ -49,7 +49,7 @@ class LiveView:
         self._volume = volume
         self._sort = sort
         self._interval_s = interval_s
-        self._hurry = threading.Event()
+        self._poll_now = threading.Event()
         self._has_ended = False
         self._readings: queue.SimpleQueue[tuple[Reading, str] | Exception] = queue.SimpleQueue()
 
@@ -60,36 +60,38 @@ class LiveView:
         self._readings.put((first, self._sort))
         threading.Thread(target=self._keep_reading, name="readings", daemon=True).start()
         try:
-            with _single_keys(sys.stdin.fileno()), out.screen() as screen:
-                shown = None
-                while self._take_keys():
+            with _cbreak_mode(sys.stdin.fileno()), out.screen() as screen:
+                last_drawn = None
+                while self._handle_keys():
                     while not self._readings.empty():
-                        if isinstance(newest := self._readings.get(), Exception):
+                        newest = self._readings.get()
+                        if isinstance(newest, Exception):
                             raise newest
                         reading, sort = newest
-                    if shown != (reading.time_s, size := out.size):
-                        shown = (reading.time_s, size)
+                    size = out.size
+                    if last_drawn != (reading.time_s, size):
+                        last_drawn = (reading.time_s, size)
                         out.control(Control.home())
                         screen.update(Group(*lines_of(reading, self._volume, sort, *size)))
         finally:
             self._has_ended = True
 
-    def _take_keys(self) -> bool:
-        """Wait a moment for keys. False: quit."""
-        if not select.select([sys.stdin], [], [], _LOOK_S)[0]:
+    def _handle_keys(self) -> bool:
+        """Wait briefly for key presses, and handle them. Return False if the view should quit."""
+        if not select.select([sys.stdin], [], [], _KEY_POLL_S)[0]:
             return True
         keys = os.read(sys.stdin.fileno(), 64).decode("ascii", "replace")
         for key in keys:
             if key in SORT_KEYS:
                 self._sort = SORT_KEYS[key]
-                self._hurry.set()
+                self._poll_now.set()
         return bool(keys) and "q" not in keys
 
     def _keep_reading(self) -> None:
         try:
             while True:
-                self._hurry.wait(self._interval_s)
-                self._hurry.clear()
+                self._poll_now.wait(self._interval_s)
+                self._poll_now.clear()
                 if self._has_ended:
                     return
                 sort = self._sort

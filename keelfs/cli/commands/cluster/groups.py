@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from keelfs.admin_client import asked
+from keelfs.admin_client import cluster_client
 from keelfs.base.console import emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.quantity import parse_duration
@@ -21,7 +21,7 @@ _ALL: Final = "all"
 
 GroupArgument = Annotated[int, typer.Argument(metavar="GROUP", min=1, help="Number of the Raft group.")]
 NodesOption = Annotated[
-    str, typer.Option(metavar="NAMES", help="Its voters, separated by commas; all = the cluster's nodes, with their roles.")
+    str, typer.Option(metavar="NAMES", help="The voters, separated by commas; all = the cluster's nodes, with their roles.")
 ]
 TimeoutOption = Annotated[str, typer.Option(help="How long to wait while the nodes make no progress.")]
 
@@ -33,11 +33,11 @@ def _names(nodes: str) -> list[str]:
 def add(
     server: ServerArgument = "", nodes: NodesOption = _ALL, timeout: TimeoutOption = "1m", admin_at: AdminOption = ""
 ) -> None:
-    """Add a Raft group, or use a drained one again. Each group needs the next three ports on its nodes."""
+    """Add a Raft group, or reuse a drained one. Each group needs the next three ports on its nodes."""
     from keelfs.admin.node import groups
 
     timeout_s = parse_duration(timeout)
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         number = groups.add(client, _names(nodes), say)
         say(f"Raft group {number} is added; its nodes start it")
         groups.await_nodes(client, timeout_s, say, group=number)
@@ -54,41 +54,41 @@ def set_nodes(
     timeout: TimeoutOption = "1m",
     admin_at: AdminOption = "",
 ) -> None:
-    """Move a Raft group to other nodes. The old ones leave when all new ones vote."""
+    """Move a Raft group to other nodes. The old nodes leave once all new nodes are voters."""
     from keelfs.admin.node import groups
 
     timeout_s = parse_duration(timeout)
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         client.set_group(group, nodes=_names(nodes), draining=groups.record(client, group).draining)
         groups.await_nodes(client, timeout_s, say, group=group)
-        members = groups.led(client.of_group(group)).members
-    say(f"Raft group {group} is on {', '.join(one.name for one in members)}")
+        members = groups.leader_view(client.of_group(group)).members
+    say(f"Raft group {group} is on {', '.join(member.name for member in members)}")
 
 
-def describe(one: admin_pb2.RaftGroup, client: AdminClient) -> dict[str, Any]:
+def describe(group: admin_pb2.RaftGroup, client: AdminClient) -> dict[str, Any]:
     """A group as JSON (schema in docs/reference/json.md)."""
     from keelfs.admin.node import groups
 
     try:
-        reply, trouble = groups.led(client), ""
+        reply, error_text = groups.leader_view(client), ""
     except ClientError as error:
-        reply, trouble = admin_pb2.MembersReply(), str(error)
+        reply, error_text = admin_pb2.MembersReply(), str(error)
     return {
-        "number": one.number,
-        "nodes": list(one.nodes),
+        "number": group.number,
+        "nodes": list(group.nodes),
         "members": [{"name": member.name, "voter": member.voter, "reachable": member.reachable} for member in reply.members],
         "leader": reply.leader,
-        "volumes": one.volumes,
-        "cpu": one.load.cpu if one.answers else None,
-        "inodes": one.load.inodes if one.answers else None,
-        "draining": one.draining,
-        "trouble": trouble,
+        "volumes": group.volumes,
+        "cpu": group.load.cpu if group.answers else None,
+        "inodes": group.load.inodes if group.answers else None,
+        "draining": group.draining,
+        "trouble": error_text,
     }
 
 
 def list_groups(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List the Raft groups with their nodes, leaders, volumes and loads."""
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         try:
             records = client.groups(at_leader=True)
         except ClientError:
@@ -96,27 +96,29 @@ def list_groups(server: ServerArgument = "", admin_at: AdminOption = "", as_json
         records = records or [admin_pb2.RaftGroup(number=1, volumes=len(client.volumes()))]
         clients = client.each_group()
         with ThreadPoolExecutor(len(records), "groups") as pool:
-            found = list(pool.map(describe, records, clients.values()))
+            descriptions = list(pool.map(describe, records, clients.values()))
     if as_json:
-        emit_json(found)
+        emit_json(descriptions)
     else:
-        emit_table("", ("group", "nodes", "leader", "volumes", "inodes", "CPU", ""), map(_row, found))
+        emit_table("", ("group", "nodes", "leader", "volumes", "inodes", "CPU", ""), map(_row, descriptions))
 
 
-def _row(one: dict[str, Any]) -> tuple[object, ...]:
+def _row(group: dict[str, Any]) -> tuple[object, ...]:
     nodes = [
         member["name"] + ("" if member["voter"] else " (learner)") + ("" if member["reachable"] else " (unreachable)")
-        for member in one["members"]
+        for member in group["members"]
     ]
-    load = ("?", "?") if one["cpu"] is None else (one["inodes"], f"{one['cpu']:.0%}")
-    state = one["trouble"] or ("" if not one["draining"] else "draining" if one["volumes"] else "drained")
-    return one["number"], ", ".join(nodes or one["nodes"]), one["leader"], one["volumes"], *load, state
+    load = ("?", "?") if group["cpu"] is None else (group["inodes"], f"{group['cpu']:.0%}")
+    state = group["trouble"]
+    if not state and group["draining"]:
+        state = "draining" if group["volumes"] else "drained"
+    return group["number"], ", ".join(nodes or group["nodes"]), group["leader"], group["volumes"], *load, state
 
 
 def drain(group: GroupArgument, server: ServerArgument = "", admin_at: AdminOption = "") -> None:
-    """Move all volumes of a Raft group to the others, and give it no new ones (experimental). May be repeated."""
+    """Move all volumes of a Raft group to other groups, and place no new volumes in it (experimental). Safe to repeat."""
     from keelfs.admin.node import groups
 
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         groups.drain(client, group, say)
     say(f"Raft group {group} is drained; `keelfs cluster group add` uses it again")

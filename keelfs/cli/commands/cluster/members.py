@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from keelfs.admin_client import admin, asked
+from keelfs.admin_client import admin, cluster_client
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -17,7 +17,7 @@ from keelfs.cli.commands.shared_options import AdminOption, ServerArgument
 from keelfs.config.target import server_admin_addresses
 from keelfs.core.access.grant import NODE
 
-_TOLD_S: Final = 5.0
+_NEW_LEADER_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.05
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Name of the node.")]
@@ -27,13 +27,13 @@ def promote(
     name: NameArgument,
     server: ServerArgument = "",
     timeout: Annotated[str, typer.Option(help="How long to wait while the node makes no progress.")] = "1m",
-    wait_for_groups: Annotated[bool, typer.Option(help="Also wait until it votes in the further Raft groups.")] = True,
+    wait_for_groups: Annotated[bool, typer.Option(help="Also wait until it votes in the other Raft groups.")] = True,
     admin_at: AdminOption = "",
 ) -> None:
-    """Make a learner a voter when it has caught up."""
+    """Promote a learner to a voter once it has caught up."""
     from keelfs.admin.node import groups, joining
 
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         joining.promote(client, name, parse_duration(timeout), say)
         if wait_for_groups:
             groups.await_nodes(client, parse_duration(timeout), say, node=name)
@@ -49,24 +49,23 @@ def remove(
     """Remove a node from the cluster."""
     from keelfs.admin.node import group_directory, groups, joining, revoking
 
-    with asked(server, admin_at) as client:
-        before, further = client.members(), groups.with_member(client, name)
-        if joining.find(before, name) is None and not further:
-            raise ClientError(
-                f"there is no node {name!r} in the cluster; its nodes are {', '.join(m.name for m in before.members)}",
-                exit_code=ExitCode.USAGE,
-            )
+    with cluster_client(server, admin_at) as client:
+        membership, other_groups = client.members(), groups.with_member(client, name)
+        if joining.find(membership, name) is None and not other_groups:
+            names = ", ".join(member.name for member in membership.members)
+            raise ClientError(f"there is no node {name!r} in the cluster; its nodes are {names}", exit_code=ExitCode.USAGE)
         if not force:
-            groups.require_not_last(further, name)
-        has_grant = False  # the nodes of a cluster with mirrors have one
+            groups.require_not_last(other_groups, name)
+        has_grant = False  # nodes have grants if the cluster has mirrors
         with suppress(ClientError):
             has_grant = bool(client.grants(NODE + name).grants_json)
-        if joining.find(before, name) is not None:  # first, or the node would join the other Raft groups again
+        # Remove the node from the first Raft group first. Otherwise it would rejoin the other groups.
+        if joining.find(membership, name) is not None:
             client.remove_member(name, force=force)
-        groups.remove_node(further, name, force=force)
+        groups.remove_node(other_groups, name, force=force)
         if has_grant:
             revoking.warn_unless_copied(client, "the revocation of the node's grant")
-    removal = group_directory.removal_advice({1}) if force and further else "empty its directory"
+    removal = group_directory.removal_advice({1}) if force and other_groups else "empty its directory"
     say(f"node {name} is removed from the cluster; stop its server. Before you add it again, {removal}")
 
 
@@ -77,43 +76,45 @@ def transfer(
     admin_at: AdminOption = "",
 ) -> None:
     """Transfer leadership to another node."""
-    with asked(server, admin_at) as cluster:
-        reply, client = cluster.choose_leader(group, to), cluster.of_group(group)
-        until = time.monotonic() + _TOLD_S
-        while not reply.leader and time.monotonic() < until:  # the former leader does not know the new one yet
+    with cluster_client(server, admin_at) as cluster:
+        reply = cluster.choose_leader(group, to)
+        client = cluster.of_group(group)
+        deadline = time.monotonic() + _NEW_LEADER_TIMEOUT_S
+        while not reply.leader and time.monotonic() < deadline:  # the former leader does not know the new one yet
             time.sleep(_POLL_S)
             reply = client.members()
     say(f"node {reply.leader} leads" if reply.leader else "leadership was transferred")
 
 
 def reconnect(
-    server: Annotated[str, typer.Argument(metavar="SERVER", help="The present addresses of all nodes, separated by commas.")],
+    server: Annotated[str, typer.Argument(metavar="SERVER", help="The current addresses of all nodes, separated by commas.")],
     timeout: Annotated[str, typer.Option(help="How long to wait for the nodes.")] = "1m",
     admin_at: AdminOption = "",
 ) -> None:
-    """Let nodes that have new addresses find each other. No data is lost."""
+    """Reconnect nodes whose addresses have changed. No data is lost."""
     from keelfs.admin.node import cluster_view, reconnecting
     from keelfs.admin.stores import store_owner
 
     addresses, timeout_s = server_admin_addresses(server, admin_at), parse_duration(timeout)
-    view = reconnecting.reconnect(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server), timeout_s)
+    view = reconnecting.reconnect(addresses, lambda address: admin(address, cluster_view.DEADLINE_S, target=server), timeout_s)
     say(f"the cluster is at {','.join(node.client for node in view.nodes)}; use that in the URLs of mounts")
     failures = [f"node {node.name} was not found: {node.why}" for node in view.nodes if not node.answers]
     with admin(view.leader_first, target=server) as client:
-        failures += [f"a store may still name the old addresses: {one}" for one in store_owner.update_records(client)]
-        for one in client.mirrors():
-            say(f"if the mirror at {one.admins} has lost its source, run: keelfs mirror follow --source {server} MIRROR")
+        failures += [f"a store may still name the old addresses: {problem}" for problem in store_owner.update_records(client)]
+        for mirror in client.mirrors():
+            say(f"if the mirror at {mirror.admins} has lost its source, run: keelfs mirror follow --source {server} MIRROR")
     if failures:
         raise ClientError("\n".join([*failures, "correct that, and repeat the command"]), exit_code=ExitCode.PARTIAL)
 
 
 def finalize(server: ServerArgument = "", admin_at: AdminOption = "") -> None:
-    """End an upgrade: turn on the new release's format. Afterwards no node can go back."""
+    """Finish an upgrade by enabling the new release's format. Afterwards no node can be downgraded."""
     from keelfs.admin.node import groups
 
-    with asked(server, admin_at) as client:
+    with cluster_client(server, admin_at) as client:
         clients = client.each_group()
-        for number in sorted(clients, reverse=True):  # the others must be able to copy the first group's catalog
+        # The first group comes last, because the other groups must stay able to copy its catalog.
+        for number in sorted(clients, reverse=True):
             with groups.named(number, clients):
                 reply = clients[number].finalize()
     if reply.format == reply.format_before:

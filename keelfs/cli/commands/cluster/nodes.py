@@ -1,4 +1,4 @@
-"""`keelfs cluster init|add|recover`: directories become nodes."""
+"""`keelfs cluster init|add|waive|recover`: commands that work on a node's data directory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from keelfs.base.console import command, emit_fields, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.command import Group
-from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
+from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, client_for_node, settings_given
 from keelfs.cli.commands.shared_options import GroupOption, GroupsOption
 from keelfs.config.target import server_admin_addresses
 
@@ -35,9 +35,9 @@ def add(
     """Add a node to a cluster. It receives the data, and has no vote until it is promoted."""
     from keelfs.admin.node import joining, node_directory
 
-    made = settings_given(at, access, server_admin_addresses(server, server_admin))
-    with asked_as(made, server, server_admin) as client:
-        joining.add(client, data, made)
+    node = settings_given(at, access, server_admin_addresses(server, server_admin))
+    with client_for_node(node, server, server_admin) as client:
+        joining.add(client, data, node)
         say(f"node {at.name} is a learner of the cluster; start it with: {node_directory.how_to_start(data)}")
         say(f"it will serve mounts. If it should vote too, run: {command('cluster', 'promote', at.name, server)}")
 
@@ -63,23 +63,29 @@ def recover(
     ] = False,
     group: GroupOption = None,
 ) -> None:
-    """Go on with one node after the loss of a majority. Acknowledged changes may be lost."""
+    """Recover from the loss of a majority, by continuing with one node. Acknowledged changes may be lost."""
     from keelfs.admin.node import group_directory, node_directory, revoking
 
-    places = group_directory.chosen(data, group)
-    survivors = {number: node_directory.survivor_of(place) for number, place in places.items()}  # before any is changed
-    removal = group_directory.removal_advice(places.keys())
+    directories = group_directory.chosen(data, group)
+    # Read all directories before changing any of them.
+    survivors = {number: node_directory.survivor_of(directory) for number, directory in directories.items()}
+    removal = group_directory.removal_advice(directories.keys())
     if not accept:
-        for number, found in sorted(survivors.items()):
+        for number, survivor in sorted(survivors.items()):
             emit_fields(
                 (
                     *((("Raft group", number),) if group_directory.further(data) else ()),
-                    ("node", found.name),
-                    ("cluster", found.identity.cluster_id),
-                    ("members", ", ".join(f"{m.name}{'' if m.voter else ' (learner)'}" for m in found.membership.members)),
-                    ("last term", found.last_term),
-                    ("last index", found.last_index),
-                    ("state", f"up to {found.state_index}"),
+                    ("node", survivor.name),
+                    ("cluster", survivor.identity.cluster_id),
+                    (
+                        "members",
+                        ", ".join(
+                            f"{member.name}{'' if member.voter else ' (learner)'}" for member in survivor.membership.members
+                        ),
+                    ),
+                    ("last term", survivor.last_term),
+                    ("last index", survivor.last_index),
+                    ("state", f"up to {survivor.state_index}"),
                 )
             )
         raise ClientError(
@@ -88,13 +94,13 @@ def recover(
             f"are then lost, even acknowledged ones. On each other node, before it runs again, {removal}",
             exit_code=ExitCode.USAGE,
         )
-    for place in places.values():
-        was, now = node_directory.go_alone(place)
+    for path in directories.values():
+        old, new = node_directory.go_alone(path)
         say(
-            f"{place} is now a cluster of its own: node {now.name}, cluster {now.identity.cluster_id}, with everything up to "
-            f"index {was.last_index} of term {was.last_term}. Start it with: {node_directory.how_to_start(data)}"
+            f"{path} is now a cluster of its own: node {new.name}, cluster {new.identity.cluster_id}, with everything up to "
+            f"index {old.last_index} of term {old.last_term}. Start it with: {node_directory.how_to_start(data)}"
         )
     say(revoking.undone_warning("after this node's last entry"))
-    if others := ", ".join(member.name for member in was.membership.members if member.name != was.name):
-        then = "add these nodes again with 'keelfs cluster add'" if 1 in places else "start them, and they join again"
-        say(f"on {others}, stop the server and {removal}. Then {then}")
+    if others := ", ".join(member.name for member in old.membership.members if member.name != old.name):
+        next_step = "add these nodes again with 'keelfs cluster add'" if 1 in directories else "start them, and they join again"
+        say(f"on {others}, stop the server and {removal}. Then {next_step}")

@@ -43,7 +43,7 @@ class NodeAddresses:
 
 @dataclass(frozen=True, slots=True)
 class NodeAccess:
-    """The options for how others reach that node."""
+    """The options for a new node's advertised addresses and TLS."""
 
     heading: ClassVar[str] = "Node access"
 
@@ -63,92 +63,106 @@ NO_NODE: Final = NodeAddresses("", "")
 
 
 @contextlib.contextmanager
-def asked_as(made: NodeSettings, server: str, admin_at: str) -> Iterator[AdminClient]:
-    """Yield a client as `asked` does. Without a configured certificate, use admin.crt beside the node's, or else the node's.
-    Raises ClientError, also if the node itself could not connect."""
+def client_for_node(node: NodeSettings, server: str, admin_at: str) -> Iterator[AdminClient]:
+    """Yield an admin client of the cluster, for a command that sets up `node`.
+
+    Without a configured certificate, it uses the admin.crt next to the node's certificate, or else the node's own. Raises
+    ClientError, including when the node could not connect with its own certificate.
+    """
     addresses = server_admin_addresses(server, admin_at)
-    tls = settings().tls_files(addresses) or _beside_node(made)
+    tls = settings().tls_files(addresses) or _fallback_tls(node)
     try:
-        with contextlib.closing(AdminClient(addresses, tls=tls, insecure=made.insecure or settings().insecure)) as client:
-            if tls != (own := ClientTlsFiles.given(made.tls_ca, made.tls_cert, made.tls_key)):
-                _require_trust(client, made.name, own)
+        with contextlib.closing(AdminClient(addresses, tls=tls, insecure=node.insecure or settings().insecure)) as client:
+            node_tls = ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key)
+            if tls != node_tls:
+                _require_trust(client, node.name, node_tls)
             yield client
     except ClientError as error:
         if error.errno != errno.EACCES:
             raise
         raise ClientError(
             f"{error}\nRun as an administrator: set KEELFS_TLS_CA, KEELFS_TLS_CERT and KEELFS_TLS_KEY. To create a mirror, "
-            f"it is enough that an administrator runs: keelfs grant add node:{made.name} SOURCE --role mirror",
+            f"it is enough that an administrator runs: keelfs grant add node:{node.name} SOURCE --role mirror",
             exit_code=error.exit_code,
         ) from error
 
 
-def _require_trust(client: AdminClient, name: str, own: ClientTlsFiles | None) -> None:
-    """Connect as the node will. Otherwise the command would succeed with the administrator's certificate, and the node would
-    fail when it starts. Raises ClientError."""
-    with contextlib.closing(AdminClient(client.addresses, tls=own, insecure=own is None)) as node:
+def _require_trust(client: AdminClient, name: str, tls: ClientTlsFiles | None) -> None:
+    """Check that the node can connect with its own certificate. Raises ClientError.
+
+    Otherwise the command would succeed with the administrator's certificate, and the node would fail when it starts.
+    """
+    with contextlib.closing(AdminClient(client.addresses, tls=tls, insecure=tls is None)) as node:
         failure = _connection_failure(node, name)
     if failure is None:
         return
-    if (general := _connection_failure(client, name)) is not None:  # the node's certificate is not the cause
-        raise general
+    if (admin_failure := _connection_failure(client, name)) is not None:  # the node's certificate is not the cause
+        raise admin_failure
     raise ClientError(
-        f"node {name} could not connect with {own.cert if own else 'no certificate'}: {failure}. Create its certificate in the "
+        f"node {name} could not connect with {tls.cert if tls else 'no certificate'}: {failure}. Create its certificate in the "
         f"directory of that cluster's CA with '{command('cluster', 'certs', 'node', name)} --host ADDRESS', and give --certs",
         exit_code=ExitCode.DENIED,
     )
 
 
 def _connection_failure(client: AdminClient, name: str) -> ClientError | None:
-    """Why the cluster does not answer this client. A refusal of the call is an answer."""
+    """Return the error if `client` cannot connect, or None. A call that is denied for lack of a grant has connected."""
     try:
-        client.grants(NODE + name)  # a node needs no grant to ask for its own, so the server logs no refusal
+        client.grants(NODE + name)  # a node may always list its own grants, so the server logs no denial
     except ClientError as error:
         if error.errno != errno.EACCES and error.exit_code in (ExitCode.DENIED, ExitCode.UNAVAILABLE):
             return error
     return None
 
 
-def _beside_node(made: NodeSettings) -> ClientTlsFiles | None:
-    if not made.tls_ca:
+def _fallback_tls(node: NodeSettings) -> ClientTlsFiles | None:
+    if not node.tls_ca:
         return None
-    of_admin = [Path(made.tls_cert).with_name(name) for name in ("admin.crt", "admin.key")]
-    cert, key = of_admin if all(os.access(path, os.R_OK) for path in of_admin) else (Path(made.tls_cert), Path(made.tls_key))
-    return ClientTlsFiles(Path(made.tls_ca), cert, key)
+    admin_files = [Path(node.tls_cert).with_name(name) for name in ("admin.crt", "admin.key")]
+    cert, key = (
+        admin_files if all(os.access(path, os.R_OK) for path in admin_files) else (Path(node.tls_cert), Path(node.tls_key))
+    )
+    return ClientTlsFiles(Path(node.tls_ca), cert, key)
 
 
-def settings_given(at: NodeAddresses, access: NodeAccess, cluster: tuple[str, ...] = ()) -> NodeSettings:
-    """A node's settings from the command line. `cluster`: the admin addresses of the servers that it joins or mirrors, if any.
-    Raises ClientError."""
+def settings_given(node_addresses: NodeAddresses, access: NodeAccess, cluster: tuple[str, ...] = ()) -> NodeSettings:
+    """Build a node's settings from the command line. Raises ClientError.
+
+    `cluster` has the admin addresses of the servers that the node joins or mirrors, if any.
+    """
     from keelfs.admin.node import node_settings
     from keelfs.config import own_certificates
 
-    made = node_settings.complete(
-        name=at.name,
-        listen=at.client,
-        admin=at.admin,
-        peer=at.peer,
+    node = node_settings.complete(
+        name=node_addresses.name,
+        listen=node_addresses.client,
+        admin=node_addresses.admin,
+        peer=node_addresses.peer,
         advertise=(access.advertise_client, access.advertise_admin, access.advertise_peer),
-        tls=tls_given(access, at.name),
+        tls=tls_given(access, node_addresses.name),
         insecure=access.insecure,
     )
     if access.certs and not access.tls_cert:
-        _require_certificate(Path(made.tls_cert), at.name)
-    addresses = (made.listen, made.admin, made.peer)
-    if made.tls is None and not made.insecure and all(parse_address(one).is_loopback for one in addresses):
-        files = own_certificates.of_node(at.name, cluster)
-        made = replace(made, tls_ca=files.ca, tls_cert=files.cert, tls_key=files.key)
-    return made
+        _require_certificate(Path(node.tls_cert), node_addresses.name)
+    addresses = (node.listen, node.admin, node.peer)
+    if node.tls is None and not node.insecure and all(parse_address(address).is_loopback for address in addresses):
+        files = own_certificates.of_node(node_addresses.name, cluster)
+        node = replace(node, tls_ca=files.ca, tls_cert=files.cert, tls_key=files.key)
+    return node
 
 
-def settings_of(data: Path, at: NodeAddresses, access: NodeAccess, source: tuple[str, ...] = ()) -> NodeSettings:
-    """The settings that were given, or else those in the directory. Raises ClientError."""
+def settings_of(data: Path, node_addresses: NodeAddresses, access: NodeAccess, source: tuple[str, ...] = ()) -> NodeSettings:
+    """Return a node's settings from the command line if given, or else from its data directory. Raises ClientError."""
     from keelfs.admin.node import node_settings
 
-    known = settings_given(at, access, source) if at.name or at.client else node_settings.read(data)
-    if known is None:
+    node = (
+        settings_given(node_addresses, access, source)
+        if node_addresses.name or node_addresses.client
+        else node_settings.read(data)
+    )
+    if node is None:
         raise ClientError(f"{data} has no node.json; give --name and --listen", exit_code=ExitCode.USAGE)
-    return known
+    return node
 
 
 def _require_certificate(path: Path, name: str) -> None:
@@ -166,14 +180,14 @@ def _require_certificate(path: Path, name: str) -> None:
 
 
 def tls_given(access: NodeAccess, name: str) -> TlsFiles | None:
-    """The files of --certs, or those that were given one by one; None without either. Raises ClientError."""
+    """Return the node's TLS files from --certs and the --tls-* options, or None if there are none. Raises ClientError."""
     from keelfs.tls.contexts import TlsFiles
 
-    usual = TlsFiles.of(access.certs, name) if access.certs else TlsFiles("", "", "")
-    files = TlsFiles(access.tls_ca or usual.ca, access.tls_cert or usual.cert, access.tls_key or usual.key)
-    given = [bool(path) for path in (files.ca, files.cert, files.key)]
-    if any(given) and not all(given):
+    defaults = TlsFiles.of(access.certs, name) if access.certs else TlsFiles("", "", "")
+    files = TlsFiles(access.tls_ca or defaults.ca, access.tls_cert or defaults.cert, access.tls_key or defaults.key)
+    is_set = [bool(path) for path in (files.ca, files.cert, files.key)]
+    if any(is_set) and not all(is_set):
         raise ClientError(
             "--tls-ca, --tls-cert and --tls-key belong together: give all three, or --certs DIR", exit_code=ExitCode.USAGE
         )
-    return files if all(given) else None
+    return files if all(is_set) else None

@@ -19,7 +19,7 @@ from keelfs.csi.names import NAMESPACE
 if TYPE_CHECKING:
     from keelfs.csi.meta.backups import Values
 
-_AGAIN_S: Final = 1.0
+_RETRY_DELAY_S: Final = 1.0
 
 
 def setup(
@@ -27,7 +27,7 @@ def setup(
     groups: Annotated[int, typer.Option(min=1, max=GROUPS_MAX, help="Number of Raft groups.")] = 1,
     days: Annotated[int, typer.Option(min=1, help="Days until a new certificate expires.")] = 365,
     client: Annotated[list[str] | None, typer.Option(help="Also issue a Secret for this identity. May be repeated.")] = None,
-    operator: Annotated[str, typer.Option(help="The same, and give this identity the role operator.")] = "",
+    operator: Annotated[str, typer.Option(help="Like --client, and grant this identity the role operator.")] = "",
     volume: Annotated[str, typer.Option(help="Create this volume if it is missing, and give the driver a grant for it.")] = "",
     store: Annotated[str, typer.Option(help="Object store of the volume.")] = "",
     data_access: Annotated[Literal["direct", "presigned"], typer.Option(help="How mounts reach the store.")] = "presigned",
@@ -48,7 +48,8 @@ def setup(
         "backup_interval_s": int(parse_duration(backup_interval)),
         "backup_count": backups,
     }
-    clients, backup = [*(client or ()), *filter(None, [operator])], _parsed([backup_store or store, store], restore)
+    clients = [*(client or ()), *filter(None, [operator])]
+    backup = _parse_backup_values([backup_store or store, store], restore)
     asyncio.run(set_up(replicas, clients, days, volume, settings, backup, operator, groups))
 
 
@@ -62,30 +63,39 @@ def join(
     recovery_key: Annotated[Path, typer.Option(help="File with the recovery key. Only a restore needs it.")],
     namespace: Annotated[str, typer.Option(help="Namespace of this pod.")] = NAMESPACE,
 ) -> None:
-    """Make the disk of a metadata pod a node of the chart's cluster, or restore that. Waits until it can."""
+    """Prepare a metadata pod's disk to join the chart's cluster, or restore the cluster on it. Waits until that is possible."""
     from keelfs.client.session.tls import ClientTlsFiles
     from keelfs.csi.meta import addresses, backups, membership
 
     node = membership.settings_of(pod, namespace, certs)
     admin = ClientTlsFiles(admin_secret / "ca.crt", admin_secret / "tls.crt", admin_secret / "tls.key")
     _wait_while_copy(data, pod, namespace)
-    told = ""
+    last_error = ""
     while True:
-        # The kubelet updates these files, so a waiting pod follows `helm upgrade`. A rolling update would never replace it.
-        first = membership.First(record.exists(), _values(backup_values), recovery_key) if pod == addresses.pod(0) else None
+        # Reread the files each time. The kubelet updates them after `helm upgrade`, whereas a rolling update would never
+        # replace a pod that is still waiting here.
+        first = (
+            membership.FirstPodOptions(record.exists(), _read_backup_values(backup_values), recovery_key)
+            if pod == addresses.pod(0)
+            else None
+        )
         try:
             say(membership.prepare(data, node, addresses.any_admin(namespace), admin, first))
             return
         except backups.RestoreFailed:
             raise  # the kubelet shows the reason, and pauses longer after each failure
         except ClientError as error:
-            if told != (told := str(error)):
-                say(f"{pod} has an empty disk, and waits until a majority of the other pods lets it join: {told}")
-            time.sleep(_AGAIN_S)
+            if str(error) != last_error:
+                last_error = str(error)
+                say(f"{pod} has an empty disk, and waits until a majority of the other pods lets it join: {last_error}")
+            time.sleep(_RETRY_DELAY_S)
 
 
 def _wait_while_copy(data: Path, pod: str, namespace: str) -> None:
-    """Wait until the operator has confirmed a copied directory. The server would exit, and leave no container to do that in."""
+    """If the data directory is a copy, wait until the operator has confirmed it.
+
+    The server itself would exit, and leave no running container in which the operator could confirm it.
+    """
     from keelfs.admin.node.node_directory import explained
     from keelfs.metaserver import copy_guard
 
@@ -93,19 +103,19 @@ def _wait_while_copy(data: Path, pod: str, namespace: str) -> None:
         if copy_guard.is_copy(data):
             say(copy_guard.refusal(data, f"kubectl -n {namespace} exec {pod} -c join -- rm {data / copy_guard.FILE_NAME}"))
         while copy_guard.is_copy(data):
-            time.sleep(_AGAIN_S)
+            time.sleep(_RETRY_DELAY_S)
 
 
-def _values(file: Path) -> Values:
+def _read_backup_values(file: Path) -> Values:
     try:
-        given = json.loads(file.read_bytes())
-        stores, restore = given["stores"], str(given["restore"])
+        values = json.loads(file.read_bytes())
+        stores, restore = values["stores"], str(values["restore"])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ClientError(f"cannot read {file}: {error!r}; the chart writes it, so use the chart of this release") from error
-    return _parsed(stores, restore)
+    return _parse_backup_values(stores, restore)
 
 
-def _parsed(stores: list[str], restore: str) -> Values:
+def _parse_backup_values(stores: list[str], restore: str) -> Values:
     """Parse the backup options. `restore` is TICKET[@TIME]: one value, so an old time cannot apply to a later restore."""
     from keelfs.cli.commands.backup import time_ns
     from keelfs.csi.meta.backups import Values

@@ -16,7 +16,7 @@ from keelfs.config.settings import settings
 from keelfs.csi.node import control_groups
 from keelfs.objects.key_source import forbid_core_dumps
 
-#: For the Secrets of mounts. The chart puts it in memory.
+#: The directory for the mounts' Secrets. The chart backs it with memory.
 _KEY_DIR: Final = Path("/run/keelfs-csi")
 
 
@@ -28,12 +28,13 @@ def node(
     kubelet_host: Annotated[str, typer.Option(help="Address of the kubelet. Default: ask the API server for pods.")] = "",
     kubelet_port: Annotated[int, typer.Option(help="Port of the kubelet.", min=1, max=65535)] = 10250,
     topology_keys: Annotated[
-        list[str] | None, typer.Option("--topology-key", help="Label that says where this node is. Repeat it for more.")
+        list[str] | None, typer.Option("--topology-key", help="Node label that describes its location. May be repeated.")
     ] = None,
     metrics: MetricsOption = "",
 ) -> None:
     """Serve the CSI node service, and run a mount pod for each mount of this node."""
-    control_groups.PodGroup(control_groups.ROOT, pod_uid).raise_weight()  # on a busy node, the imports would take minutes
+    # Raise the CPU weight first. Otherwise the imports could take minutes on a busy node.
+    control_groups.PodGroup(control_groups.ROOT, pod_uid).raise_weight()
 
     from keelfs.csi.api import Api
     from keelfs.csi.node.cluster import Cluster

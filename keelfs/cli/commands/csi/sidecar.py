@@ -1,4 +1,4 @@
-"""`keelfs csi webhook`, and `keelfs csi mounter` that runs in the pods it has changed."""
+"""`keelfs csi webhook`, which adds sidecars to pods, and `keelfs csi mounter`, which runs in those sidecars."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _TTL_RANGE_S: Final = (30, 24 * 3600)
 
 def webhook(
     image: Annotated[str, typer.Option(help="Image of the sidecars.")],
-    pull_policy: Annotated[str, typer.Option(help="Their imagePullPolicy.")] = "IfNotPresent",
+    pull_policy: Annotated[str, typer.Option(help="imagePullPolicy of the sidecars.")] = "IfNotPresent",
     defaults: Annotated[
         list[str] | None,
         typer.Option("--default", metavar="NAME=VALUE", help="A mount setting for classes that lack it. May be repeated."),
@@ -34,7 +34,7 @@ def webhook(
     additions: Annotated[str, typer.Option(metavar="JSON", help="More env, volumes and volumeMounts for the sidecars.")] = "{}",
     metrics: MetricsOption = "",
 ) -> None:
-    """Add sidecars that mount claims to pods, and renew their tokens."""
+    """Add sidecars to pods to mount their claims, and renew the sidecars' tokens."""
     from keelfs.client.volume_url import parse_address
     from keelfs.csi.api import Api
     from keelfs.csi.parameters import MountSettings
@@ -46,15 +46,17 @@ def webhook(
 
     configure_logs(settings().log_level, settings().log_format)
     forbid_core_dumps()  # Secrets may hold the keys of volumes
-    given = MountSettings.parse({name: value for name, _, value in (one.partition("=") for one in defaults or ())})
+    mount_defaults = MountSettings.parse({name: value for name, _, value in (pair.partition("=") for pair in defaults or ())})
     address, ttl_s = parse_address(where), int(parse_duration(token_ttl))
     if not _TTL_RANGE_S[0] <= ttl_s <= _TTL_RANGE_S[1]:
         raise ClientError("--token-ttl must be between 30s and 24h", exit_code=ExitCode.USAGE)
     try:
-        template = Template(image, pull_policy, given.mount_attributes(), ContainerOptions.model_validate_json(additions))
+        template = Template(
+            image, pull_policy, mount_defaults.mount_attributes(), ContainerOptions.model_validate_json(additions)
+        )
     except ValueError:
-        why = "--additions must be a JSON object with lists for env, volumes and volumeMounts"
-        raise ClientError(why, exit_code=ExitCode.USAGE) from None
+        message = "--additions must be a JSON object with lists for env, volumes and volumeMounts"
+        raise ClientError(message, exit_code=ExitCode.USAGE) from None
 
     async def run() -> None:
         api = Api.connect("webhook")
@@ -74,6 +76,7 @@ def mounter(
 
     configure_logs(settings().log_level, settings().log_format)
     stop = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=stop.set).start())  # this thread may hold its lock
+    # Set the event from a new thread, because the signal may interrupt this thread while it holds the event's lock.
+    signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=stop.set).start())
     if not run(volumes, layout.TOP, stop):
         raise typer.Exit(ExitCode.PARTIAL)

@@ -38,7 +38,7 @@ def dashboard(
     cert: Annotated[Path | None, typer.Option("--https-cert", help="Serve HTTPS with this certificate.")] = None,
     key: Annotated[Path | None, typer.Option("--https-key", help="Private key of that certificate.")] = None,
     hosts: Annotated[
-        list[str] | None, typer.Option("--host", metavar="NAME", help="A further name for plain HTTP. May be repeated.")
+        list[str] | None, typer.Option("--host", metavar="NAME", help="Extra host name for plain HTTP. May be repeated.")
     ] = None,
     allow_actions: Annotated[
         bool, typer.Option("--allow-actions", help="Let visitors make the changes that their roles and logins allow.")
@@ -52,7 +52,7 @@ def dashboard(
     behind: Annotated[Path | None, typer.Option("--socket", hidden=True)] = None,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
-    """Serve a web dashboard of a cluster, and print a link that logs you in. Ctrl-C ends it."""
+    """Serve a web dashboard of a cluster, and print a link that logs you in. Ctrl-C stops it."""
     extras.require("dashboard")
     import asyncio
 
@@ -70,23 +70,23 @@ def dashboard(
         options = DashboardOptions(tls is not None, frozenset({*names, addresses[0].rpartition(":")[0].lower()}), allow_actions)
         config = web_server.configure(Dashboard(clients, options).app, None, None)
         with contextlib.closing(clients):
-            asyncio.run(web_server.serve(config, web_server.behind_server(behind)))
+            asyncio.run(web_server.serve(config, web_server.listen_behind_server(behind)))
         return
     host, port = _address(address, tls, cert, key)
     _require_role(clients)
     observer = _observer(namespace) if kubernetes else None
-    made = Dashboard(clients, DashboardOptions(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
-    with web_server.on_port(host, port) as listening, contextlib.closing(clients):
-        shown = socket.gethostname() if host in ("0.0.0.0", "::") else host
-        origin = f"{'https' if cert else 'http'}://{Address(shown, listening.getsockname()[1])}"
+    web_app = Dashboard(clients, DashboardOptions(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
+    with web_server.listen_on(host, port) as listening, contextlib.closing(clients):
+        display_host = socket.gethostname() if host in ("0.0.0.0", "::") else host
+        origin = f"{'https' if cert else 'http'}://{Address(display_host, listening.getsockname()[1])}"
 
         def ready() -> None:
-            _announce(origin, made.logins, tls, allow_actions)
+            _announce(origin, web_app.logins, tls, allow_actions)
             ReadyPipe(ready_fd).tell()
 
         async def run() -> None:
             async with serving_in_client(metrics, BASIC, None):
-                await web_server.serve(web_server.configure(made.app, cert, key), listening, ready)
+                await web_server.serve(web_server.configure(web_app.app, cert, key), listening, ready)
 
         asyncio.run(run())
 
@@ -109,16 +109,16 @@ def _address(listen: str, tls: ClientTlsFiles | None, cert: Path | None, key: Pa
     if is_loopback(host):
         return host, port
     if tls is None and not settings().insecure:
-        why = f"without --tls-ca there are no logins, so anyone could use {listen}; listen on 127.0.0.1, or pass --insecure"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = f"without --tls-ca there are no logins, so anyone could use {listen}; listen on 127.0.0.1, or pass --insecure"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     if tls is not None and cert is None:
-        why = f"--listen {listen} is reachable from other machines, so logins need HTTPS; give --https-cert and --https-key"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = f"--listen {listen} is reachable from other machines, so logins need HTTPS; give --https-cert and --https-key"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     return host, port
 
 
 def _require_role(clients: Clients) -> None:
-    """Check the dashboard's role with a status call, which needs the same roles. If the cluster is down, only warn."""
+    """Check the dashboard's role with a status call, which requires the same role. If the cluster is down, only warn."""
     clients.find_groups(clients.borrowed)  # so that visitors can log in while the first Raft group is down
     try:
         with contextlib.closing(clients.patient()) as client:
@@ -137,7 +137,8 @@ def _announce(origin: str, logins: Logins, tls: ClientTlsFiles | None, allow_act
         show(origin)
         return
     say(f"the dashboard is at {origin}; visitors get a token for it with: keelfs token login")
-    if {"JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"} & os.environ.keys() and not sys.stdout.isatty():  # stdout is a log
+    # Print no login link if stdout goes to a log.
+    if {"JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"} & os.environ.keys() and not sys.stdout.isatty():
         return
     with contextlib.suppress(ClientError):  # a node's certificate cannot sign a login
         code = logins.offer(sign_login(tls, time.time(), actions=allow_actions))

@@ -1,4 +1,4 @@
-"""`keelfs doctor`: checks a machine, a mount, a cluster and a store, and says what to change."""
+"""`keelfs doctor`: checks a machine, a mount, a cluster and a store, and suggests fixes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _INDENT: Final = " " * len(f"  warning  {'':{_NAME_WIDTH}}  ")
 
 
 def doctor(
-    # No argument is a Path: typer would stat(2) it, and hang on a mount that hangs.
+    # No argument has the type Path, because typer would stat(2) it, which blocks on a hung mount.
     target: Annotated[
         str, typer.Argument(help="A mountpoint, keel:// URL, host:port, or server directory. Default: this machine.")
     ] = "",
@@ -36,7 +36,7 @@ def doctor(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Check a machine, a mount, a cluster and its store, and say what to change. Exit code 0: no problem, 3: a problem, 11: the
+    """Check a machine, a mount, a cluster and its store, and suggest fixes. Exit code 0: no problem, 3: a problem, 11: the
     cluster has no leader or no majority."""
     if (limit_s := parse_duration(timeout)) <= 0:
         raise typer.BadParameter("--timeout must be more than 0")
@@ -52,14 +52,14 @@ def doctor(
 
 def _show(document: dict[str, Any]) -> None:
     findings, counts = document["findings"], document["counts"]
-    for area, group in itertools.groupby(findings, lambda one: one["area"]):
+    for area, group in itertools.groupby(findings, lambda finding: finding["area"]):
         show(area)
-        for one in group:
-            text = plain(f"{one['subject']}: {one['text']}" if one["subject"] else one["text"])
-            status = (f"{one['status']:7}", _STYLES[one["status"]])
-            out.print(Text.assemble("  ", status, f"  {one['check']:{_NAME_WIDTH}}  {text}"))
-            if one["advice"]:
-                show(f"{_INDENT}-> {one['advice']}")
-    names = ", ".join(dict.fromkeys(one["check"] for one in findings if one["status"] == "problem"))
+        for finding in group:
+            text = plain(f"{finding['subject']}: {finding['text']}" if finding["subject"] else finding["text"])
+            status = (f"{finding['status']:7}", _STYLES[finding["status"]])
+            out.print(Text.assemble("  ", status, f"  {finding['check']:{_NAME_WIDTH}}  {text}"))
+            if finding["advice"]:
+                show(f"{_INDENT}-> {finding['advice']}")
+    names = ", ".join(dict.fromkeys(finding["check"] for finding in findings if finding["status"] == "problem"))
     problems = f"{counted(counts['problem'], 'problem', 'problems')} ({names})" if names else "no problems"
     show(f"{problems}, {counted(counts['warning'], 'warning', 'warnings')}, {counts['ok']} ok, {counts['skipped']} skipped")

@@ -32,7 +32,7 @@ from keelfs.config.target import located, mount_of
 
 
 def _mountpoint(text: str) -> Path:
-    """Parse a mountpoint without touching it. Typer itself would stat(2) a Path, and hang with the mount."""
+    """Parse a mountpoint without touching it. Typer itself would stat(2) a Path, which blocks on a hung mount."""
     if text.startswith(SCHEME):
         raise typer.BadParameter("name a mountpoint on this machine; for a whole cluster, use `keelfs top`")
     return Path(text)
@@ -80,15 +80,15 @@ class By(enum.StrEnum):
     DIRECTORY = "directory"
 
 
-_ROW: Final = "{:>9} {:>5} {:>7} {:>9} {:>9}  {:<16}  {}"  # no table: it would fold long paths
-_SAMPLES_MIN: Final = 10  # of an estimate that needs no warning
+_ROW: Final = "{:>9} {:>5} {:>7} {:>9} {:>9}  {:<16}  {}"  # a table would wrap long paths
+_SAMPLES_MIN: Final = 10  # an estimate from fewer samples is marked as rough
 _ON_DIRECTORY: Final = frozenset(("opendir", "readdir", "readdirplus", "releasedir", "fsyncdir"))
 _KEYS: Final[dict[By, Callable[[LoggedOperation], str]]] = {
-    By.OPERATION: lambda one: one.operation,
-    By.PROCESS: lambda one: one.process or (str(one.pid) if one.pid else "-"),
-    By.USER: lambda one: _user(one.uid),
-    By.PATH: lambda one: one.path,
-    By.DIRECTORY: lambda one: one.path if one.operation in _ON_DIRECTORY else os.path.dirname(one.path) or one.path,
+    By.OPERATION: lambda op: op.operation,
+    By.PROCESS: lambda op: op.process or (str(op.pid) if op.pid else "-"),
+    By.USER: lambda op: _user(op.uid),
+    By.PATH: lambda op: op.path,
+    By.DIRECTORY: lambda op: op.path if op.operation in _ON_DIRECTORY else os.path.dirname(op.path) or op.path,
 }
 
 
@@ -97,7 +97,7 @@ def describe(batch: OperationBatch, by: Sequence[By], top: int) -> dict[str, Any
     since_ns, until_ns = batch.span_ns
     return {
         "seconds": (until_ns - since_ns) / 1e9,
-        "estimated": any(one.weight > 1 for one in batch.operations),
+        "estimated": any(op.weight > 1 for op in batch.operations),
         "total": asdict(usage_of(batch.operations, since_ns)),
         "by": {
             kind.value: [
@@ -127,8 +127,8 @@ def profile(
     total = TimeUsage(**facts["total"])
     waiting = f" ({total.waiting} still waiting)" if total.waiting else ""
     operations = counted(total.count, "operation", "operations")
-    found = f"{operations}{waiting} took {duration_text(total.time_s)}" if total.count else _nothing(selection)
-    show(f"last {round(facts['seconds'], 1):g} s: {found}")
+    summary = f"{operations}{waiting} took {duration_text(total.time_s)}" if total.count else _empty_message(selection)
+    show(f"last {round(facts['seconds'], 1):g} s: {summary}")
     if not total.time_s:
         return
     shares = ((place, facts["total"][key] / total.time_s) for key, place in _PLACES.items())
@@ -145,8 +145,8 @@ def profile(
             show(_row(row, total.time_s, labels.get(row["name"]) if kind == By.PROCESS else None))
 
 
-def _nothing(selection: Selection) -> str:
-    """The message for an empty result. It repeats the threshold, because a bare number means seconds."""
+def _empty_message(selection: Selection) -> str:
+    """Return the message for an empty result. It echoes the threshold, since users may not expect seconds as its unit."""
     if selection == Selection():
         return "no operations"
     threshold = f" of {duration_text(parse_duration(selection.slower_than))} or more" if selection.slower_than else ""
@@ -164,27 +164,28 @@ def _row(row: dict[str, Any], total_s: float, label: str | None) -> str:
 
 def _process_labels(operations: Sequence[LoggedOperation]) -> dict[str, str]:
     pids: dict[str, set[int]] = defaultdict(set)
-    for one in operations:
-        pids[one.process].add(one.pid)
+    for op in operations:
+        pids[op.process].add(op.pid)
     return {name: f"{name}[{min(ids)}]" if len(ids) == 1 else f"{name} ({len(ids)} processes)" for name, ids in pids.items()}
 
 
 # --- log
 
 
-def as_object(one: LoggedOperation) -> dict[str, Any]:
+def as_object(op: LoggedOperation) -> dict[str, Any]:
     """An operation, as `--json` writes it."""
-    facts = one._asdict()
+    facts = op._asdict()
     del facts["weight"]
     return facts
 
 
-def _line(one: LoggedOperation) -> str:
-    began = datetime.datetime.fromtimestamp(one.time_ns / 1e9).time().isoformat("microseconds")
-    who = f"{one.process}[{one.pid}]" if one.pid else "-"
-    more = f" -> {one.target}" if one.target else f" ({size_text(one.bytes)})" if one.bytes else ""
-    took = duration_text(one.duration_s)
-    return plain(f"{began} {took:>9} {one.operation:<11} {one.result:<7} {who:<16} {_user(one.uid):<8} {one.path}{more}")
+def _line(op: LoggedOperation) -> str:
+    began = datetime.datetime.fromtimestamp(op.time_ns / 1e9).time().isoformat("microseconds")
+    process = f"{op.process}[{op.pid}]" if op.pid else "-"
+    size = f" ({size_text(op.bytes)})" if op.bytes else ""
+    detail = f" -> {op.target}" if op.target else size
+    duration = duration_text(op.duration_s)
+    return plain(f"{began} {duration:>9} {op.operation:<11} {op.result:<7} {process:<16} {_user(op.uid):<8} {op.path}{detail}")
 
 
 def log(
@@ -193,20 +194,20 @@ def log(
     count: Annotated[int, typer.Option(help="Stop after this many operations; 0 = never.", min=0)] = 0,
     as_json: JsonOption = False,
 ) -> None:
-    """Show each operation of a mount as it ends."""
-    left = count or sys.maxsize
+    """Show each operation of a mount as it completes."""
+    remaining = count or sys.maxsize
     with contextlib.closing(live_statistics.follow(mountpoint, selection.filter(mountpoint))) as batches:
         next(batches)
         say(f"showing the operations on {mountpoint}; Ctrl-C stops")
         for batch in batches:
-            shown = batch.operations[:left]
-            sys.stdout.writelines(f"{json.dumps(as_object(one)) if as_json else _line(one)}\n" for one in shown)
+            operations = batch.operations[:remaining]
+            sys.stdout.writelines(f"{json.dumps(as_object(op)) if as_json else _line(op)}\n" for op in operations)
             if batch.missed and as_json:
                 sys.stdout.write(f"{json.dumps({'missed': batch.missed})}\n")
             elif batch.missed:
                 sys.stdout.write(f"missed {counted(batch.missed, 'operation', 'operations')}: the output was read too slowly\n")
             sys.stdout.flush()
-            left -= len(shown)
-            if not left:
+            remaining -= len(operations)
+            if not remaining:
                 return
     say(f"the mount on {mountpoint} has ended")

@@ -26,7 +26,7 @@ def top(
     sort: Annotated[str, typer.Option(help=f"Order of the mounts: {_ORDERS}.")] = "latency",
     interval: Annotated[str, typer.Option(help="Time between two updates.")] = "2s",
     once: Annotated[bool, typer.Option("--once", help="Print one view and exit.")] = False,
-    limit: Annotated[int, typer.Option(min=1, max=500, help="Largest number of mounts with --once or --json.")] = 20,
+    limit: Annotated[int, typer.Option(min=1, max=500, help="Maximum number of mounts with --once or --json.")] = 20,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
