@@ -1,1 +1,1 @@
-"""What operators do to nodes, volumes, mirrors and mounts. The command line and the CSI driver call it."""
+"""Administrative operations on nodes, volumes, mirrors and mounts, for the command line and the CSI driver."""

@@ -3,7 +3,7 @@
     1. Refuse if the old cluster still answers.
     2. Rebuild the state of each group.
     3. Refuse if the backups have grown meanwhile, or a volume's store names an owner that answers.
-    4. Log what makes each state a new cluster's: skip the numbers that the old one may have used, and follow a store that has
+    4. Log the entries that fork each state: skip the numbers that the old cluster may have used, and follow a store that has
        another address. The server applies these entries at its first start, so its changelog continues the archive's.
     5. Record the new cluster as the owner of the archive, and of each volume's objects.
     6. Check that the stores have the data of all files. If that takes too long, report it as a problem.
@@ -64,22 +64,27 @@ from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import changelog_pb2
 from keelfs.raft.cluster.replicator import running_alone
 
-#: Limits of the check of a Raft group's data. Users wait for the restore, whereas fsck can run beside them.
+#: Limits on the check of a Raft group's data. The restore is downtime for users, whereas fsck can run while they work.
 CHECK_S: Final = 60.0
 CHECKED_STATE_BYTES_MAX: Final = 256 << 20
 
-_INSTEAD: Final = (
+_STILL_RUNNING_ADVICE: Final = (
     "Stop it for good first. To rehearse, use `keelfs backup verify`; to get files back, restore one volume into a running "
     "cluster. --force goes on anyway, and makes the other cluster read-only"
 )
 _NAMED_MAX: Final = 20
-_OF_OTHERS: Final = frozenset({group_directory.GROUPS, group_directory.STARTED, *node_directory.NO_DATA})
+_NAMES_OUTSIDE_FIRST_GROUP: Final = frozenset({group_directory.GROUPS, group_directory.STARTED, *node_directory.NO_DATA})
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterRestoreOptions:
-    """What to restore. `node`: None for a single server. `group`: only this Raft group; 0 = all. `until_ns`: a time of day; 0 =
-    the latest state. `force`: even if the old cluster may run, or a group has no backup."""
+    """The options of a restore into the data directory `data`.
+
+    - `node` has the new node's settings, or is None for a single server.
+    - `group` selects one Raft group, or all if it is 0.
+    - `until_ns` is the wall-clock time to restore, or 0 for the latest state.
+    - `force` proceeds even if the old cluster may still run, or a group has no backup.
+    """
 
     data: Path
     node: NodeSettings | None = None
@@ -89,15 +94,18 @@ class ClusterRestoreOptions:
 
     @property
     def tls(self) -> ClientTlsFiles | None:
-        """The new node's certificate. The old cluster can be asked with it, on a machine that has no other."""
+        """The new node's TLS files. They allow contacting the old cluster from a machine that has no other certificate."""
         node = self.node
         return ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key) if node is not None else None
 
 
 @dataclass(slots=True)
 class RestoredCluster:
-    """A restore's result. `wall_ns`: the time of day of the last change, by Raft group. `remarks`: what the user should know.
-    `problems`: what is missing or does not work yet."""
+    """The result of a restore.
+
+    `wall_ns` is the wall-clock time of the last change, by Raft group. `remarks` are informational messages for the user, and
+    `problems` describe what is missing or does not work yet.
+    """
 
     wall_ns: dict[int, int] = field(default_factory=dict)
     volumes: int = 0
@@ -112,8 +120,11 @@ class RestoredCluster:
 
 
 @dataclass(frozen=True, slots=True)
-class _Data:
-    """Where a restored volume has its objects, and who owned them, by prefix. `trouble`: why that is not known."""
+class _VolumeData:
+    """The store of a restored volume, and the previous owner of each of its prefixes.
+
+    `trouble` is the store's error if the owners could not be read.
+    """
 
     volume: Volume
     url: str
@@ -122,97 +133,113 @@ class _Data:
     trouble: str = ""
 
 
-def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Progress) -> RestoredCluster:
+def restore(source: OpenedArchive, options: ClusterRestoreOptions, progress: Progress) -> RestoredCluster:
     """Restore a cluster, or one Raft group, from an archive. Raises ClientError and ObjectStoreError."""
-    archive, done = source.archive, RestoredCluster()
-    if not wanted.force:
-        _require_abandoned(source, wanted)
-    _prepare(wanted)
+    archive, report = source.archive, RestoredCluster()
+    if not options.force:
+        _require_abandoned(source, options)
+    _prepare(options)
     with contextlib.ExitStack() as stack:
-        replays, directories, stores = dict[int, ArchiveReplay](), dict[int, Path](), _Stores(stack)
+        replays: dict[int, ArchiveReplay] = {}
+        directories: dict[int, Path] = {}
+        stores = _Stores(stack)
 
         def rebuild(group: int) -> ArchiveReplay:
-            directories[group] = directory = _begin_group(wanted.data, group)
-            archive.create()  # its record may be lost. And credentials that only read must fail now, not after the replay
+            directories[group] = directory = _begin_group(options.data, group)
+            # The archive's record may have been lost. Writing it also makes read-only credentials fail now, and not after the
+            # replay.
+            archive.create()
             replays[group] = stack.enter_context(
-                ArchiveReplay(archive, RecoveryTarget(group, None, wanted.until_ns), directory, progress)
+                ArchiveReplay(archive, RecoveryTarget(group, None, options.until_ns), directory, progress)
             )
             try:
                 replays[group].run()
             except LogEndsEarly as damage:
-                if wanted.group or {one.group for one in archive.bases()} == {group}:
+                if options.group or {base.group for base in archive.bases()} == {group}:
                     raise
                 advice = f"restore them one by one with --group N, and give only group {group} that --until"
                 raise ClientError(f"{damage}. That takes all Raft groups back. To avoid this, {advice}") from damage
-            done.wall_ns[group] = replays[group].wall_ns
+            report.wall_ns[group] = replays[group].wall_ns
             return replays[group]
 
-        first = rebuild(wanted.group or FIRST)
-        further = FurtherGroups([], [], {}) if wanted.group else first.further_groups()
-        if (losses := further.losses()) and not wanted.force:
+        first = rebuild(options.group or FIRST)
+        further = FurtherGroups([], [], {}) if options.group else first.further_groups()
+        if (losses := further.losses()) and not options.force:
             raise ClientError(f"{losses[0]}. Add --force to restore the others")
-        done.problems += losses
+        report.problems += losses
         for group in further.restored:
             rebuild(group)
-        gone = _moved_away(source, wanted.group) if wanted.group else set()
+        moved_uuids = _moved_away(source, options.group) if options.group else set()
         data = {
-            group: [_data_of(source, one, it, stores) for it in _volumes(one) if _settings(it).uuid not in gone]
-            for group, one in replays.items()
+            group: [
+                _data_of(source, replay, volume, stores)
+                for volume in _volumes(replay)
+                if _settings(volume).uuid not in moved_uuids
+            ]
+            for group, replay in replays.items()
         }
-        if not wanted.force:
-            _require_stopped(wanted, list(replays.values()), [one for some in data.values() for one in some], stores)
+        if not options.force:
+            _require_stopped(
+                options,
+                list(replays.values()),
+                [volume_data for group_data in data.values() for volume_data in group_data],
+                stores,
+            )
         for group, replay in replays.items():
             changes = _changes(source, replay, data[group])
-            if wanted.until_ns:
-                changes += (revocations := later_revocations.find(archive, replay.store, replay.position))
-                done.remarks += later_revocations.describe(revocations)
-            if group == FIRST and not wanted.group:
-                changes += _register_groups(wanted, replay, further)
-            asyncio.run(_log(directories[group], replay, changes, done))
+            if options.until_ns:
+                revocations = later_revocations.find(archive, replay.store, replay.position)
+                changes += revocations
+                report.remarks += later_revocations.describe(revocations)
+            if group == FIRST and not options.group:
+                changes += _register_groups(options, replay, further)
+            asyncio.run(_append_to_log(directories[group], replay, changes, report))
         for group, replay in replays.items():
-            about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
-            archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
-            _take_ownership(wanted, directories[group], replay, data[group], stores, done)
-            if wanted.until_ns and replay.has_more():  # before any leader starts, because another may own these volumes now
+            timeline = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
+            archive.add_timeline(group, node_directory.cluster_id(directories[group]), timeline)
+            _take_ownership(options, directories[group], replay, data[group], stores, report)
+            # Do this before any leader starts, because another Raft group may own these volumes now.
+            if options.until_ns and replay.has_more():
                 keep_end(archive, group)
         for group, replay in replays.items():
-            _check_data(replay, data[group], progress, done)
+            _check_data(replay, data[group], progress, report)
         if any(first.store.scan(keys.MIRRORED_BY)):
-            done.remarks.append(
+            report.remarks.append(
                 "the mirrors cannot follow a restored cluster; rebuild each with `keelfs mirror create --replace`"
             )
     for group in further.left_out:
         keep_end(archive, group)
-        done.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
-    for group in sorted(directories, reverse=True):  # the server starts on the first group's directory
-        node = wanted.node and group_directory.settings(wanted.node, group)
-        if group == FIRST:  # somebody may copy the directory before its first start
+        report.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
+    for group in sorted(directories, reverse=True):  # finish the first group last, because the server starts from it
+        node = options.node and group_directory.settings(options.node, group)
+        if group == FIRST:  # the directory may be copied before its first start
             with explained(directories[group]):
                 copy_guard.protect(directories[group])
         node_directory.finish_restore(directories[group], node)
-    return done
+    return report
 
 
-def _check_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress, done: RestoredCluster) -> None:
+def _check_data(replay: ArchiveReplay, data: Sequence[_VolumeData], progress: Progress, report: RestoredCluster) -> None:
     """Check that the objects of the restored volumes exist. An incomplete check is a problem too, because nothing else shows
     whether the old cluster has deleted data from a full store."""
-    reachable = frozenset(place.volume.id for place in data if not place.trouble)  # the others are reported anyway
-    limited = partial(_progress_until, time.monotonic() + CHECK_S, progress)
+    # Volumes whose store has failed are reported separately.
+    reachable = frozenset(volume_data.volume.id for volume_data in data if not volume_data.trouble)
+    limited_progress = partial(_progress_until, time.monotonic() + CHECK_S, progress)
     try:
         if replay.store.stat().used_bytes > CHECKED_STATE_BYTES_MAX:
             raise OutOfTime("it would take too long")
-        findings = run_fsck(replay.store, None, limited, FsckOptions(only_objects_of=reachable))
+        findings = run_fsck(replay.store, None, limited_progress, FsckOptions(only_objects_of=reachable))
     except (ClientError, OSError, CorruptState) as error:  # the check must not prevent the restore
         findings = Findings(trouble=[str(error)])
-    for why in findings.trouble[:1]:
-        done.problems.append(
-            f"files may lack their data, and the check is incomplete: {why}. Run `keelfs fsck URL` after the start"
+    for reason in findings.trouble[:1]:
+        report.problems.append(
+            f"files may lack their data, and the check is incomplete: {reason}. Run `keelfs fsck URL` after the start"
         )
     if findings.counts:
         paths = sorted({path for finding in findings.found for path in finding.paths})[:_NAMED_MAX]
         files = f"These files give EIO, so remove them, or take them from an earlier backup: {', '.join(paths)}"
         examples = files if paths else f"For example, {findings.found[0].text}"
-        done.problems.append(
+        report.problems.append(
             f"the store lacks data, which was deleted after the restored state, or was lost. {examples}. "
             "`keelfs fsck URL` lists all losses"
         )
@@ -220,7 +247,7 @@ def _check_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress
 
 @contextlib.contextmanager
 def _progress_until(deadline_s: float, progress: Progress, title: str) -> Iterator[Callable[[int, int], None]]:
-    """Show the progress of a listing, and end it at a deadline."""
+    """Show the progress of a listing, and raise OutOfTime at the deadline."""
 
     def advance(count: int, total: int) -> None:
         require_time()
@@ -235,53 +262,55 @@ def _progress_until(deadline_s: float, progress: Progress, title: str) -> Iterat
         yield advance
 
 
-def _require_abandoned(source: OpenedArchive, wanted: ClusterRestoreOptions) -> None:
+def _require_abandoned(source: OpenedArchive, options: ClusterRestoreOptions) -> None:
     archive = source.archive
-    if why := why_outdated(archive):
-        raise ClientError(f"{why}. Restore those, or add --force")
-    for group in [wanted.group] if wanted.group else sorted({one.group for one in archive.bases()}):
+    if reason := why_outdated(archive):
+        raise ClientError(f"{reason}. Restore those, or add --force")
+    for group in [options.group] if options.group else sorted({base.group for base in archive.bases()}):
         writer = last_writer(archive, group)
-        if writer is not None and (address := store_owner.answering(writer.admins, writer.cluster_id, wanted.tls)):
-            raise ClientError(f"the cluster of these backups still runs, at {address}. {_INSTEAD}")
+        if writer is not None and (address := store_owner.answering(writer.admins, writer.cluster_id, options.tls)):
+            raise ClientError(f"the cluster of these backups still runs, at {address}. {_STILL_RUNNING_ADVICE}")
 
 
 def _require_stopped(
-    wanted: ClusterRestoreOptions, replays: Sequence[ArchiveReplay], data: Sequence[_Data], stores: _Stores
+    options: ClusterRestoreOptions, replays: Sequence[ArchiveReplay], data: Sequence[_VolumeData], stores: _Stores
 ) -> None:
-    if not wanted.until_ns and any(one.has_more() for one in replays):
-        raise ClientError(f"the backups have grown during the restore, so their cluster still runs. {_INSTEAD}")
-    own = {node_directory.cluster_id(group_directory.path(wanted.data, catalog.own_group(one.store))) for one in replays}
+    if not options.until_ns and any(replay.has_more() for replay in replays):
+        raise ClientError(f"the backups have grown during the restore, so their cluster still runs. {_STILL_RUNNING_ADVICE}")
+    new_cluster_ids = {
+        node_directory.cluster_id(group_directory.path(options.data, catalog.own_group(replay.store))) for replay in replays
+    }
     owners = {
-        (owner.cluster, owner.admins): (owner, prefix, one.url)
-        for one in data
-        for prefix, owner in one.owners.items()
-        if owner is not None and owner.cluster not in own and owner.volume == _settings(one.volume).uuid
+        (owner.cluster, owner.admins): (owner, prefix, volume_data.url)
+        for volume_data in data
+        for prefix, owner in volume_data.owners.items()
+        if owner is not None and owner.cluster not in new_cluster_ids and owner.volume == _settings(volume_data.volume).uuid
     }
     for owner, prefix, url in owners.values():
-        if why := store_owner.why_alive(owner, stores.get(url), wanted.tls):
-            raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run ({why}). {_INSTEAD}")
+        if reason := store_owner.why_alive(owner, stores.get(url), options.tls):
+            raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run ({reason}). {_STILL_RUNNING_ADVICE}")
 
 
-def _prepare(wanted: ClusterRestoreOptions) -> None:
+def _prepare(options: ClusterRestoreOptions) -> None:
     """Refuse a data directory that is in use, and clear what an interrupted restore has left."""
-    data = wanted.data
-    if wanted.node is not None:
-        node_directory.check_settings(data, wanted.node)
+    data = options.data
+    if options.node is not None:
+        node_directory.check_settings(data, options.node)
     with explained(data):
-        if not wanted.group:
+        if not options.group:
             if (data / group_directory.STARTED).exists():
-                why = f"{data} is not empty: it has Raft groups. Use an empty directory, or restore one group with --group"
-                raise ClientError(why, exit_code=ExitCode.USAGE)
+                message = f"{data} is not empty: it has Raft groups. Use an empty directory, or restore one group with --group"
+                raise ClientError(message, exit_code=ExitCode.USAGE)
             node_directory.begin_restore(data)
             shutil.rmtree(data / group_directory.GROUPS, ignore_errors=True)
         else:
-            _require_same_kind(wanted)
-        if wanted.group == FIRST and data.is_dir() and set(os.listdir(data)) <= _OF_OTHERS:
+            _require_same_kind(options)
+        if options.group == FIRST and data.is_dir() and set(os.listdir(data)) <= _NAMES_OUTSIDE_FIRST_GROUP:
             (data / node_directory.UNFINISHED_NAME).touch()  # so that the directory counts as empty
 
 
 def _begin_group(data: Path, group: int) -> Path:
-    """Make the directory of a group an empty one with an identity."""
+    """Prepare an empty directory with a new identity for a Raft group, and return it."""
     directory = group_directory.path(data, group)
     with explained(data):
         node_directory.begin_restore(directory)
@@ -290,14 +319,14 @@ def _begin_group(data: Path, group: int) -> Path:
     return directory
 
 
-def _require_same_kind(wanted: ClusterRestoreOptions) -> None:
-    """Raise ClientError unless the groups in the data directory will all be a node's, or all a single server's."""
-    for group in {FIRST, *group_directory.further(wanted.data)} - {wanted.group}:
-        other = group_directory.path(wanted.data, group)
-        is_whole = group_directory.lock(other).parent.exists() and not (other / node_directory.UNFINISHED_NAME).exists()
-        if is_whole and node_directory.is_node(other) != (wanted.node is not None):
-            why = "a single server; leave out" if wanted.node is not None else "a node of a cluster; give its"
-            raise ClientError(f"{wanted.data} belongs to {why} --name and --listen", exit_code=ExitCode.USAGE)
+def _require_same_kind(options: ClusterRestoreOptions) -> None:
+    """Raise ClientError if the restore would mix Raft groups of a cluster node and of a single server in one directory."""
+    for group in {FIRST, *group_directory.further(options.data)} - {options.group}:
+        other = group_directory.path(options.data, group)
+        is_complete = group_directory.lock(other).parent.exists() and not (other / node_directory.UNFINISHED_NAME).exists()
+        if is_complete and node_directory.is_node(other) != (options.node is not None):
+            advice = "a single server; leave out" if options.node is not None else "a node of a cluster; give its"
+            raise ClientError(f"{options.data} belongs to {advice} --name and --listen", exit_code=ExitCode.USAGE)
 
 
 class _Stores:
@@ -306,91 +335,105 @@ class _Stores:
     def __init__(self, stack: contextlib.ExitStack) -> None:
         self._stack = stack
         self._opened: dict[str, ObjectStore] = {}
-        self.failed: dict[str, str] = {}  # why, by URL
+        self.failed: dict[str, str] = {}  # the error of each failed store, by URL
 
     def get(self, url: str) -> ObjectStore:
-        """The store at a URL, opened at its first use. Raises ObjectStoreError."""
+        """Return the store at a URL, opening it on first use. Raises ObjectStoreError."""
         if url not in self._opened:
             self._opened[url] = self._stack.enter_context(contextlib.closing(open_store(url, create=False)))
         return self._opened[url]
 
 
 def _volumes(replay: ArchiveReplay) -> Iterator[Volume]:
-    return (one for one in reads.volumes(replay.store) if one.is_live and not catalog.is_outdated(replay.store, one.id))
+    return (
+        volume for volume in reads.volumes(replay.store) if volume.is_live and not catalog.is_outdated(replay.store, volume.id)
+    )
 
 
 def _moved_away(source: OpenedArchive, group: int) -> set[str]:
-    """The uuids of the volumes that only other Raft groups have by now. An older state of this one must not adopt them."""
+    """Return the UUIDs of the volumes that now exist only in other Raft groups.
+
+    An older state of this group must not adopt them.
+    """
     latest, _ = source.archive.volumes()
-    return {one.uuid for one in latest} - {one.uuid for one in latest if one.group == group}
+    return {entry.uuid for entry in latest} - {entry.uuid for entry in latest if entry.group == group}
 
 
 def _settings(volume: Volume) -> VolumeSettings:
     return VolumeSettings.parse(volume.settings_json)
 
 
-def _data_of(source: OpenedArchive, replay: ArchiveReplay, volume: Volume, stores: _Stores) -> _Data:
-    settings, moved = _settings(volume), moved_store(source, replay.store, volume)
-    url = moved or settings.store_url
-    if url not in stores.failed:  # thousands of volumes must not each wait for it
+def _data_of(source: OpenedArchive, replay: ArchiveReplay, volume: Volume, stores: _Stores) -> _VolumeData:
+    settings, moved_url = _settings(volume), moved_store(source, replay.store, volume)
+    url = moved_url or settings.store_url
+    if url not in stores.failed:  # do not wait for a failed store again for each of thousands of volumes
         try:
             owners = {prefix: ownership.read(stores.get(url), prefix) for prefix in settings.objects(volume.name).owned()}
-            return _Data(volume, url, bool(moved), owners)
+            return _VolumeData(volume, url, bool(moved_url), owners)
         except ObjectStoreError as error:
             stores.failed[url] = str(error)
-    return _Data(volume, url, bool(moved), {}, stores.failed[url])
+    return _VolumeData(volume, url, bool(moved_url), {}, stores.failed[url])
 
 
-def _changes(source: OpenedArchive, replay: ArchiveReplay, data: Sequence[_Data]) -> list[ops.Op]:
-    """The operations of step 4."""
-    used = [min(owner.next_slice, forks.FLOOR_MAX) for one in data for owner in one.owners.values() if owner is not None]
-    ahead = max(max(used, default=0) - numbers.counter(replay.store, keys.NEXT_SLICE), 0)  # of an earlier restore
+def _changes(source: OpenedArchive, replay: ArchiveReplay, data: Sequence[_VolumeData]) -> list[ops.Op]:
+    """Return the operations that turn a restored state into a new cluster's (step 4 in the module's docstring)."""
+    next_slices = [
+        min(owner.next_slice, forks.FLOOR_MAX)
+        for volume_data in data
+        for owner in volume_data.owners.values()
+        if owner is not None
+    ]
+    # An earlier restore may have used slice numbers beyond this state's counter.
+    ahead = max(max(next_slices, default=0) - numbers.counter(replay.store, keys.NEXT_SLICE), 0)
     changes: list[ops.Op] = [ops.SkipNumbers(distances.of_fork(), is_fork=True), ops.SkipNumbers(ahead)]
     settings = backups.settings(replay.store)
     if settings is not None and settings.archive == source.archive.id and settings.store != source.url:
         changes.append(replace(settings, store=source.url).op())
-    for one in data:
-        changed = {"store": one.url} if one.is_moved else {}
-        if store_lost(one.volume.settings_json) and _has_its_records(one):
-            changed["store_lost"] = ""
-        changes += [ops.SetVolume(one.volume.id, json.dumps(changed))] if changed else []
+    for volume_data in data:
+        updates = {"store": volume_data.url} if volume_data.is_moved else {}
+        if store_lost(volume_data.volume.settings_json) and _owns_all_prefixes(volume_data):
+            updates["store_lost"] = ""
+        changes += [ops.SetVolume(volume_data.volume.id, json.dumps(updates))] if updates else []
     return changes
 
 
-def _register_groups(wanted: ClusterRestoreOptions, first: ArchiveReplay, further: FurtherGroups) -> list[ops.Op]:
-    """Make the catalog agree with the restored groups. Those without a backup begin empty, on this node."""
-    known, founder = {one.number for one in catalog.groups(first.store)}, node_directory.node_id(wanted.data)
+def _register_groups(options: ClusterRestoreOptions, first: ArchiveReplay, further: FurtherGroups) -> list[ops.Op]:
+    """Return the operations that make the catalog match the restored groups.
+
+    Groups without a backup start empty, on this node.
+    """
+    registered, founder = {group.number for group in catalog.groups(first.store)}, node_directory.node_id(options.data)
     changes: list[ops.Op] = [ops.SetGroup(number, (), founder, draining=False) for number in further.missing]
-    if not known and further.restored:
+    if not registered and further.restored:
         changes += [ops.JoinCatalog(FIRST, ()), ops.SetGroup(FIRST, (), "", draining=False)]
-    return changes + [ops.SetGroup(one, (), "", draining=False) for one in further.restored if one not in known]
+    return changes + [ops.SetGroup(number, (), "", draining=False) for number in further.restored if number not in registered]
 
 
-async def _log(directory: Path, replay: ArchiveReplay, changes: Sequence[ops.Op], done: RestoredCluster) -> None:
+async def _append_to_log(directory: Path, replay: ArchiveReplay, changes: Sequence[ops.Op], report: RestoredCluster) -> None:
     store = replay.store
     with explained(directory):
         async with running_alone(directory, Applier(store)) as replicator:
             writes = Writes(replicator, store, partial(machine.last_time, store), wall_ns=time.time_ns)
             for op in changes:
                 if (result := await writes.call(op)).errno:
-                    done.problems.append(f"a setting could not follow the restore: {result.detail}")
+                    report.problems.append(f"a setting could not be updated after the restore: {result.detail}")
 
 
-def _has_its_records(data: _Data) -> bool:
+def _owns_all_prefixes(data: _VolumeData) -> bool:
     return bool(data.owners) and all(
-        one is not None and one.volume == _settings(data.volume).uuid for one in data.owners.values()
+        owner is not None and owner.volume == _settings(data.volume).uuid for owner in data.owners.values()
     )
 
 
 def _take_ownership(
-    wanted: ClusterRestoreOptions,
+    options: ClusterRestoreOptions,
     directory: Path,
     replay: ArchiveReplay,
-    data: Sequence[_Data],
+    data: Sequence[_VolumeData],
     stores: _Stores,
-    done: RestoredCluster,
+    report: RestoredCluster,
 ) -> None:
-    node = wanted.node and group_directory.settings(wanted.node, catalog.own_group(replay.store))
+    node = options.node and group_directory.settings(options.node, catalog.own_group(replay.store))
     owner = Owner(
         cluster=node_directory.cluster_id(directory),
         volume="",
@@ -400,29 +443,32 @@ def _take_ownership(
         next_slice=numbers.counter(replay.store, keys.NEXT_SLICE),
         archive=backups.archive_id(replay.store),
     )
-    for one in data:
-        name, trouble = one.volume.name, one.trouble
-        done.volumes += 1
-        if one.is_moved:
-            done.remarks.append(f"volume {name} uses {one.url} now, in place of {_settings(one.volume).store_url}")
+    for volume_data in data:
+        name, store_error = volume_data.volume.name, volume_data.trouble
+        report.volumes += 1
+        if volume_data.is_moved:
+            old_url = _settings(volume_data.volume).store_url
+            report.remarks.append(f"volume {name} uses {volume_data.url} now, in place of {old_url}")
         try:
-            for prefix, former in one.owners.items() if _has_its_records(one) else ():
+            for prefix, former in volume_data.owners.items() if _owns_all_prefixes(volume_data) else ():
                 if former is not None and former.archive not in ("", owner.archive):
-                    sharing.declare(stores.get(one.url), prefix, former.archive, owner.next_slice - 1)
-                    done.problems.append(
+                    sharing.declare(stores.get(volume_data.url), prefix, former.archive, owner.next_slice - 1)
+                    report.problems.append(
                         f"the store of volume {name} names the backups {former.archive}, and not these. If those are newer, "
                         "restore them instead; their data is kept until you delete them"
                     )
-                ownership.write(stores.get(one.url), prefix, replace(owner, volume=_settings(one.volume).uuid, name=name))
+                ownership.write(
+                    stores.get(volume_data.url), prefix, replace(owner, volume=_settings(volume_data.volume).uuid, name=name)
+                )
         except ObjectStoreError as error:
-            trouble = str(error)
+            store_error = str(error)
         remedy = command("volume", "claim", f"keel://SERVER/{name}")
-        if trouble:
-            done.problems.append(f"volume {name} is read-only, because its store fails: {trouble}. Then run: {remedy}")
-        elif None in one.owners.values():
-            done.problems.append(
-                f"{one.url} has no record of volume {name}. Either the volume was destroyed later, and its data is gone, or "
-                "the store is incomplete; check it with `keelfs fsck`"
+        if store_error:
+            report.problems.append(f"volume {name} is read-only, because its store fails: {store_error}. Then run: {remedy}")
+        elif None in volume_data.owners.values():
+            report.problems.append(
+                f"{volume_data.url} has no record of volume {name}. Either the volume was destroyed later, and its data is "
+                "gone, or the store is incomplete; check it with `keelfs fsck`"
             )
-        elif not _has_its_records(one):
-            done.problems.append(f"volume {name} is read-only, because another volume has its objects now; see: {remedy}")
+        elif not _owns_all_prefixes(volume_data):
+            report.problems.append(f"volume {name} is read-only, because another volume has its objects now; see: {remedy}")

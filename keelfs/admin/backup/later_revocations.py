@@ -1,7 +1,8 @@
 """Finds the revocations that the backups have after a restored state, so that going back in time does not undo them.
 
-Only what narrows access is kept: the restore may be the answer to an intruder who has added grants. For the same reason, a
-volume gets its old key back. Damaged objects are skipped, since damage is a common reason to restore an earlier time.
+Only changes that narrow access are kept, because the restore may be a response to an intruder who has added grants. For the
+same reason, a volume gets its old key back. Damaged objects are skipped, since damage is a common reason to restore an earlier
+time.
 """
 
 from __future__ import annotations
@@ -34,13 +35,14 @@ Revocation = ops.AddGrant | ops.RevokeGrant | ops.RevokeToken
 
 
 def find(archive: Archive, state: WriteTxn, position: Base) -> list[Revocation]:
-    """The operations that repeat the later revocations in the state at `position`. Raises ObjectStoreError."""
+    """Return the operations that apply the later revocations to the state at `position`. Raises ObjectStoreError."""
     latest = WriteBuffer(state)  # never committed
     bases = [base for base in archive.bases(position.group) if base[:3] > position[:3]]
     segments = archive.segments(position.group, position)
     for timeline in sorted({base.timeline for base in bases} | {segment.timeline for segment in segments}):
         index = position.at if timeline == position.timeline else 0
-        # Another cluster may have begun with a still older state. A grant that its base lacks was then never revoked.
+        # Use only the bases of the same cluster. Another cluster may have started from an even older state, so a grant that its
+        # base lacks was not necessarily revoked.
         if timeline.partition("-")[2] == position.timeline.partition("-")[2]:
             index = _load_newest(archive, [base for base in bases if base.timeline == timeline], latest) or index
         for record in _records(archive, [part for part in segments if part.timeline == timeline and part.last > index]):
@@ -51,7 +53,7 @@ def find(archive: Archive, state: WriteTxn, position: Base) -> list[Revocation]:
 
 
 def describe(revocations: Sequence[Revocation]) -> list[str]:
-    """Tell the user which revocations stay in effect."""
+    """Return the messages that tell the user which revocations stay in effect."""
     names = {op.name for op in revocations if isinstance(op, ops.RevokeGrant)}
     names |= {grants.decode(op.grant_json).name for op in revocations if isinstance(op, ops.AddGrant)}
     lines = []
@@ -64,15 +66,15 @@ def describe(revocations: Sequence[Revocation]) -> list[str]:
 
 
 def _load_newest(archive: Archive, bases: list[Base], latest: WriteBuffer) -> int:
-    """Take the grants and the revoked tokens of the newest intact base. Returns its index, or 0 if there is none."""
+    """Copy the grants and revoked tokens of the newest intact base into `latest`. Return its index, or 0 if there is none."""
     for base in sorted(bases, reverse=True):
         try:
             with (
-                TemporaryDirectory(prefix="keelfs-restore-") as place,
-                closing(LayeredStore.open(Path(place) / "state")) as store,
+                TemporaryDirectory(prefix="keelfs-restore-") as directory,
+                closing(LayeredStore.open(Path(directory) / "state")) as store,
             ):
-                about = archive.describe_base(base)
-                asyncio.run(Applier(store).install(base.at, about.digest, archive.chunks(base, about)))
+                description = archive.describe_base(base)
+                asyncio.run(Applier(store).install(base.at, description.digest, archive.chunks(base, description)))
                 access = [*store.scan(keys.GRANTS), *store.scan(keys.REVOKED_TOKEN)]
         except (ArchiveDamaged, OSError, StoreError, ValueError) as error:  # $TMPDIR may be too small
             say(f"warning: cannot look for revocations in a later base: {error}; using more of the log")
@@ -86,21 +88,21 @@ def _load_newest(archive: Archive, bases: list[Base], latest: WriteBuffer) -> in
 
 
 def _records(archive: Archive, segments: list[ArchiveSegment]) -> Iterator[changelog_pb2.Record]:
-    """The records of the intact segments."""
-    done = 0
-    while done < len(segments):
+    """Yield the records of the segments, skipping damaged segments."""
+    position = 0
+    while position < len(segments):
         with suppress(ArchiveDamaged):
-            for segment in archive.read_segments(segments[done:]):
+            for segment in archive.read_segments(segments[position:]):
                 for batch in segment.batches:
                     raw = inflate(batch.records, batch.size) if batch.deflated else batch.records
                     yield from changelog_pb2.Records.FromString(raw).records
-                done += 1
-        done += 1
+                position += 1
+        position += 1
 
 
 def _apply(record: changelog_pb2.Record, latest: WriteBuffer) -> None:
     """Apply only the record's changes of access, which depend on no other part of the state."""
-    with suppress(CorruptState):  # a newer release has written it
+    with suppress(CorruptState):  # the record was written by a newer release
         entry = log_format.decode_entry(record.index, record.payload)
         if items := tuple(item for item in entry.items if isinstance(item.op, Revocation)):
             machine.apply(latest, entry._replace(items=items))

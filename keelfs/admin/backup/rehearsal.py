@@ -1,11 +1,12 @@
 """Rehearses the restore of a Raft group in a temporary directory. It changes nothing in the store.
 
-It rebuilds the latest state, compares it with the live one key by key, and checks it and its objects as fsck does. Of each
-earlier backup, it checks that a base and the log lead to it. Their data is part of the state, as that of snapshots. That of a
-backup without a snapshot, which only a step back in time leaves, is not checked.
+It rebuilds the latest state, compares it with the live state key by key, and checks it and its objects as fsck does. For each
+earlier backup, it checks that the archive has a base and the log up to that backup. The data of earlier backups is checked as
+part of the state, where their snapshots refer to it. The data of a backup without a snapshot, which exists only after the state
+has gone back in time, is not checked.
 
-Unless the last rehearsal has passed, it also rebuilds the earlier backups. An unusable one fails the rehearsal, so each later
-one finds it again, until it is deleted or works.
+Unless the last rehearsal has passed, it also rebuilds the earlier backups. An unusable backup fails the rehearsal, so every
+later rehearsal checks it again, until it is deleted or works.
 """
 
 from __future__ import annotations
@@ -50,9 +51,15 @@ _RESTARTS_MAX: Final = 2
 
 @dataclass(slots=True)
 class Rehearsed:
-    """A rehearsal's result. `wall_ns`: the time of day of the last change. `is_damaged`: the latest state cannot be rebuilt.
-    `errors`: what a restore would lack. `warnings`: what was not checked, or may do harm later. `further_groups`: for the first
-    group of a cluster that does not run, the others that a restore brings back."""
+    """The result of a rehearsal.
+
+    - `wall_ns` is the wall-clock time of the last change.
+    - `is_damaged` is set if the latest state cannot be rebuilt.
+    - `errors` describe what a restore would lack.
+    - `warnings` describe what was not checked, or may do harm later.
+    - `further_groups` lists the other Raft groups that a restore would bring back. It is set only for the first group of a
+      cluster that is not running.
+    """
 
     group: int
     wall_ns: int = 0
@@ -68,7 +75,10 @@ class Rehearsed:
 
 
 def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
-    """Rehearse a group's restore. `live`: its client, if it runs. Raises ClientError or ObjectStoreError if it cannot run."""
+    """Rehearse the restore of a Raft group. `live` is a client of the group if it is running.
+
+    Raises ClientError or ObjectStoreError if the rehearsal cannot be carried out.
+    """
     for _ in range(_RESTARTS_MAX):
         with contextlib.suppress(BaseReplaced):
             return _rehearse_once(archive, group, live, progress)
@@ -76,8 +86,8 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
 
 
 def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
-    found, target = Rehearsed(group), RecoveryTarget(group)
-    reach: dict[Base, int] = {}
+    report, target = Rehearsed(group), RecoveryTarget(group)
+    intact_up_to: dict[Base, int] = {}
     replayed: Base | None = None
     if live is not None:
         live.flush_backups()
@@ -89,64 +99,69 @@ def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progr
         try:
             listing = inventory.read_listing(archive, target)  # first, so that its bases are older than all marks
             comparison = _Comparison(replay.store, _marks(live) if live is not None else [])
-            replayed = replay.install(replace(listing, bases=listing.bases[-1:]))  # an older one would hide its damage
-            comparison.look()
+            # Allow only the newest base, because falling back to an older base would hide damage.
+            replayed = replay.install(replace(listing, bases=listing.bases[-1:]))
+            comparison.compare_due()
             try:
-                replay.advance(comparison.look)
+                replay.advance(comparison.compare_due)
             except ArchiveDamaged:
-                reach[replayed] = replay.intact_at
+                intact_up_to[replayed] = replay.intact_at
                 raise
         except BaseReplaced:
             raise
         except ArchiveDamaged as damage:
             if archive.timelines(group) != timelines:  # a new timeline has no base at first
                 raise BaseReplaced from damage
-            found.errors, found.is_damaged = [str(damage)], True
+            report.errors, report.is_damaged = [str(damage)], True
         else:
-            found.wall_ns, found.is_compared = replay.wall_ns, live is not None
-            found.errors = comparison.errors()
-            found.is_damaged = bool(found.errors)
-            _check_state(replay.store, live, progress, found)
+            report.wall_ns, report.is_compared = replay.wall_ns, live is not None
+            report.errors = comparison.errors()
+            report.is_damaged = bool(report.errors)
+            _check_state(replay.store, live, progress, report)
             if live is None and group == FIRST:
                 further = replay.further_groups()
-                found.further_groups = further.restored
-                found.errors += further.losses()
-        is_suspect = found.is_damaged or not _has_passed_before(replay.store)
+                report.further_groups = further.restored
+                report.errors += further.losses()
+        is_suspect = report.is_damaged or not _has_passed_before(replay.store)
     if is_suspect:
-        reach |= _replay_earlier(archive, group, replayed, progress)
-    if live is None and group == FIRST and (why := why_outdated(archive)):
-        found.warnings.append(why)
-    _check_listed(archive, reach, found)
-    return found
+        intact_up_to |= _replay_earlier(archive, group, replayed, progress)
+    if live is None and group == FIRST and (reason := why_outdated(archive)):
+        report.warnings.append(reason)
+    _check_listed(archive, intact_up_to, report)
+    return report
 
 
 def _marks(live: AdminClient) -> list[admin_pb2.DigestReply]:
-    """The digests of all ranges of keys, each at a later index. The archive has these indexes afterwards."""
-    found = [live.digest(live.mark_digest().index, _DIGEST_S)]
-    while found[-1].end:
-        found.append(live.digest(live.mark_digest(found[-1].index, found[-1].end).index, _DIGEST_S))
+    """Return the live cluster's digests of all ranges of keys, each taken at a later log index than the previous one.
+
+    The backups are then flushed, so that the archive includes these indexes.
+    """
+    digests = [live.digest(live.mark_digest().index, _DIGEST_S)]
+    while digests[-1].end:
+        digests.append(live.digest(live.mark_digest(digests[-1].index, digests[-1].end).index, _DIGEST_S))
     live.flush_backups(whole_log=True)
-    return found
+    return digests
 
 
 class _Comparison:
-    """Digests each range of keys when the replay reaches the state in which the cluster has digested it."""
+    """Compares each range of keys with the live cluster's digest, when the replay reaches the state that was digested."""
 
-    def __init__(self, store: LayeredStore, wanted: list[admin_pb2.DigestReply]) -> None:
+    def __init__(self, store: LayeredStore, expected: list[admin_pb2.DigestReply]) -> None:
         self._store = store
-        self._wanted = deque(wanted)
+        self._expected = deque(expected)
         self._after = b""
         self._differing = 0
 
-    def look(self) -> None:
-        while self._wanted and self._wanted[0].chain == self._store.digest:
-            live = self._wanted.popleft()
+    def compare_due(self) -> None:
+        while self._expected and self._expected[0].chain == self._store.digest:
+            live = self._expected.popleft()
             with contextlib.closing(self._store.view()) as view:
-                own = marks.digest_of(view, marks.KeyRange(self._after, keys=live.keys if live.end else None))
-            self._after, self._differing = own.end, self._differing + (own.state != live.state)
+                restored = marks.digest_of(view, marks.KeyRange(self._after, keys=live.keys if live.end else None))
+            self._after = restored.end
+            self._differing += restored.state != live.state
 
     def errors(self) -> list[str]:
-        if self._wanted:
+        if self._expected:
             return ["the log in the store ends before the cluster's latest changes"]
         return ["the restored state differs from the live one; run `keelfs cluster verify`"] if self._differing else []
 
@@ -176,27 +191,29 @@ def run_fsck(store: LayeredStore, live: AdminClient | None, progress: Progress, 
     return fsck.run(_Restored(store, live), options, progress, lambda _: None)
 
 
-def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, found: Rehearsed) -> None:
+def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, report: Rehearsed) -> None:
     """Check a restored state and its objects. Raises ClientError."""
     findings = run_fsck(store, live, progress, fsck.FsckOptions())
-    found.volumes, found.inodes, found.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
-    found.warnings += findings.trouble[:_NAMED_MAX]
-    _check_policies(store, found)
+    report.volumes, report.inodes, report.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
+    report.warnings += findings.trouble[:_NAMED_MAX]
+    _check_policies(store, report)
     if findings.counts:
-        found.errors.append(_summary(findings))
+        report.errors.append(_summary(findings))
 
 
-def _check_policies(txn: ReadTxn, found: Rehearsed) -> None:
-    """Check what the buckets of the volumes and of the backups would do to their objects."""
+def _check_policies(txn: ReadTxn, report: Rehearsed) -> None:
+    """Check whether the policies of the buckets endanger the objects of the volumes or of the backups."""
     settings = backups.settings(txn)
     prefixes: dict[str, set[str]] = {settings.store: set()} if settings is not None and settings.store else {}
     for volume in reads.volumes(txn):
-        own = VolumeSettings.parse(volume.settings_json)
-        prefixes.setdefault(own.store_url, set()).update(prefix for _, prefix in own.objects(volume.name).prefixes())
-    for url, below in prefixes.items():
-        for one in policies.check(url, prefixes=below):
-            if not one.is_unknown:  # `keelfs doctor` says what cannot be read
-                (found.errors if one.is_fatal else found.warnings).append(one.text)
+        volume_settings = VolumeSettings.parse(volume.settings_json)
+        prefixes.setdefault(volume_settings.store_url, set()).update(
+            prefix for _, prefix in volume_settings.objects(volume.name).prefixes()
+        )
+    for url, store_prefixes in prefixes.items():
+        for finding in policies.check(url, prefixes=store_prefixes):
+            if not finding.is_unknown:  # `keelfs doctor` reports policies that cannot be read
+                (report.errors if finding.is_fatal else report.warnings).append(finding.text)
 
 
 def _summary(findings: Findings) -> str:
@@ -215,8 +232,11 @@ def _has_passed_before(txn: ReadTxn) -> bool:
 
 
 def _replay_earlier(archive: Archive, group: int, replayed: Base | None, progress: Progress) -> dict[Base, int]:
-    """Rebuild the last earlier backup of each base but `replayed`. Returns the last intact index for each base that fails."""
-    listed, reach = archive.volumes()[1], {}
+    """For each base except `replayed`, rebuild the newest earlier backup that depends on it.
+
+    Return the last intact index of each base whose replay has failed.
+    """
+    listed, intact_up_to = archive.volumes()[1], {}
     for base, (*_, last) in inventory.by_base(archive.bases(group), listed).items():
         if base is None or base == replayed:
             continue
@@ -227,20 +247,22 @@ def _replay_earlier(archive: Archive, group: int, replayed: Base | None, progres
             try:
                 replay.run()
             except ArchiveDamaged:
-                reach[base] = replay.intact_at
-    return reach
+                intact_up_to[base] = replay.intact_at
+    return intact_up_to
 
 
-def _check_listed(archive: Archive, reach: dict[Base, int], found: Rehearsed) -> None:
-    """Report damaged descriptions, and the backups to which no base and log lead. `reach`: the last intact index of a base
-    whose replay has failed."""
+def _check_listed(archive: Archive, intact_up_to: dict[Base, int], report: Rehearsed) -> None:
+    """Report damaged descriptions, and backups that cannot be rebuilt from a base and the log.
+
+    `intact_up_to` has the last intact index of each base whose replay has failed.
+    """
     latest, earlier = archive.volumes()
-    earlier = [backup for backup in earlier if backup.group == found.group]
-    entries: list[Latest | Earlier] = [*earlier, *[entry for entry in latest if entry.group == found.group]]
-    found.warnings += [backup.warning for backup in described(archive, entries) if backup.is_damaged][:_NAMED_MAX]
+    earlier = [backup for backup in earlier if backup.group == report.group]
+    entries: list[Latest | Earlier] = [*earlier, *[entry for entry in latest if entry.group == report.group]]
+    report.warnings += [backup.warning for backup in described(archive, entries) if backup.is_damaged][:_NAMED_MAX]
     broken = set(inventory.unusable(archive, earlier))
-    for base, sharing in inventory.by_base(archive.bases(found.group), earlier).items():
-        broken.update(backup for backup in sharing if base in reach and reach[base] < backup.at)
-    found.earlier_backups = len(earlier)
-    if broken and (broken := broken.intersection(archive.volumes()[1])):  # the others have expired meanwhile
-        found.errors.append(inventory.unusable_text(broken))
+    for base, dependents in inventory.by_base(archive.bases(report.group), earlier).items():
+        broken.update(backup for backup in dependents if base in intact_up_to and intact_up_to[base] < backup.at)
+    report.earlier_backups = len(earlier)
+    if broken and (broken := broken.intersection(archive.volumes()[1])):  # ignore backups that have expired meanwhile
+        report.errors.append(inventory.unusable_text(broken))

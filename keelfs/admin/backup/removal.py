@@ -15,16 +15,18 @@ from keelfs.objects import sharing
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.stores import open_store
 
-_ASK_S: Final = 3.0
+_ADMIN_TIMEOUT_S: Final = 3.0
 
 
 def require_unused(archive: Archive) -> str:
-    """Raise ClientError if the archive's cluster answers, and does not say that it has another one. Returns a warning if
-    nothing shows that it has stopped, or else ""."""
+    """Raise ClientError if the archive's cluster is reachable and may still write to the archive.
+
+    Return a warning if there is no evidence that the cluster has stopped using the archive, and otherwise "".
+    """
     if (writer := last_writer(archive, 1)) is None:
         return ""
     try:
-        with admin(writer.admins.split(","), _ASK_S) as client:
+        with admin(writer.admins.split(","), _ADMIN_TIMEOUT_S) as client:
             is_used = client.backup_settings().archive == archive.id
     except ClientError as error:
         is_used = error.exit_code != ExitCode.UNAVAILABLE
@@ -40,18 +42,24 @@ def require_unused(archive: Archive) -> str:
 
 
 def remove(archive: Archive) -> list[str]:
-    """Delete the archive. Whoever has adopted its volumes' objects may then delete them. Returns remarks for the user. Raises
-    ObjectStoreError."""
-    places = {(one.about.store, prefix) for one in backups(archive) for prefix in one.about.prefixes}
+    """Delete the archive, and return remarks for the user. Raises ObjectStoreError.
+
+    A cluster that has adopted the objects of the archive's volumes may delete these objects afterwards.
+    """
+    places = {(backup.about.store, prefix) for backup in backups(archive) for prefix in backup.about.prefixes}
     archive.destroy()
     remarks = []
     for url in sorted({url for url, _ in places}):
         try:
             with contextlib.closing(open_store(url, create=False)) as store:
-                kept = [prefix for at, prefix in places if at == url and sharing.is_borrowed(store, prefix, archive.id)]
-                for prefix in kept:
+                borrowed = [
+                    prefix
+                    for store_url, prefix in places
+                    if store_url == url and sharing.is_borrowed(store, prefix, archive.id)
+                ]
+                for prefix in borrowed:
                     sharing.withdraw(store, prefix, archive.id)
-            remarks += [f"`keelfs gc URL --delete` now frees the objects that only they kept in {url}"] if kept else []
+            remarks += [f"`keelfs gc URL --delete` now frees the objects that only they kept in {url}"] if borrowed else []
         except ObjectStoreError as error:
             remarks.append(
                 f"warning: {url} may still keep objects for them: {error}. Delete VOLUME/shared/{archive.id}_* there"

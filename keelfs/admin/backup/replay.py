@@ -1,7 +1,7 @@
-"""Rebuilds the state of a Raft group from an archive: installs a base, and applies the log behind it.
+"""Rebuilds the state of a Raft group from an archive: installs a base, and applies the log that follows it.
 
-The server's own code applies each record, and the chain digest must then be the one that the cluster had. Nothing is skipped in
-silence: a gap or damage is an error, unless the caller has asked for a time before it. restore_plan.py chooses the objects.
+The server's own code applies each record, and the chain digest must then match the cluster's. Nothing is skipped silently: a
+gap or damage is an error, unless the caller has asked for a time before it. restore_plan.py chooses the objects.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import changelog_pb2
 from keelfs.raft.offline.founding import STATE_NAME
 
-#: Changed keys in memory before a checkpoint.
-_KEYS: Final = 200_000
-#: An entry that failed in the cluster is in the log only if its operator has waived it.
+#: A checkpoint is written when more than this many changed keys are in memory.
+_CHECKPOINT_KEYS: Final = 200_000
+#: All indexes count as waived, because an entry that failed in the cluster is in the log only if an operator has waived it.
 _WAIVED: Final = range(1 << 63)
 _NAMED_MAX: Final = 20
 
@@ -45,19 +45,22 @@ class BaseReplaced(ArchiveDamaged):
 
 
 class LogEndsEarly(ArchiveDamaged):
-    """A group's log does not lead to the wanted state. The message gives an --until that works."""
+    """A group's log ends before the requested state. The message suggests an --until that works."""
 
 
 class FurtherGroups(NamedTuple):
-    """Raft groups, by number. `left_out`: they have backups, but are no part of the wanted state. `missing`: they are part of
-    it, but have no backup; with the names of their volumes."""
+    """The Raft groups other than the first, by number.
+
+    The groups in `left_out` have backups, but are not part of the requested state. The groups in `missing` are part of it, but
+    have no backup; each maps to the names of its volumes.
+    """
 
     restored: list[int]
     left_out: list[int]
     missing: dict[int, list[str]]
 
     def losses(self) -> list[str]:
-        """One sentence for each group whose volumes no restore brings back."""
+        """Return one message for each group whose volumes cannot be restored."""
         return [
             f"Raft group {group} has no backup, so these volumes are lost: {', '.join(names[:_NAMED_MAX])}"
             for group, names in self.missing.items()
@@ -68,16 +71,20 @@ class FurtherGroups(NamedTuple):
 def _is_younger(archive: Archive, base: Base, other: Base) -> bool:
     """Whether the timeline of `base` has begun after that of `other`. False if a record or its time is lost."""
     try:
-        own, others = (archive.describe_timeline(one.group, one.timeline).created_ns for one in (base, other))
+        base_ns, other_ns = (
+            archive.describe_timeline(candidate.group, candidate.timeline).created_ns for candidate in (base, other)
+        )
     except ArchiveDamaged:
         return False
-    return own >= others > 0
+    return base_ns >= other_ns > 0
 
 
 class ArchiveReplay:
-    """A Raft group's state in `directory`/state. `wall_ns`: the time of day of its last change, or else that of its base.
-    `intact_at`: the last index that is as in the cluster. Methods raise ClientError and ObjectStoreError.
-    Must be closed."""
+    """Rebuilds a Raft group's state in `directory`/state. Use it as a context manager.
+
+    `wall_ns` is the wall-clock time of the last applied change, or of the base if there is none. `intact_at` is the last index
+    at which the state matches the cluster's. The methods raise ClientError and ObjectStoreError.
+    """
 
     def __init__(self, archive: Archive, target: RecoveryTarget, directory: Path, progress: Progress) -> None:
         self._archive = archive
@@ -86,7 +93,7 @@ class ArchiveReplay:
         self._progress = progress
         self._base = Base(target.group, "", 0, "")
         self.wall_ns = self.intact_at = 0
-        self._digest = b""  # what the cluster had after the last record
+        self._digest = b""  # the cluster's chain digest after the last applied record
         with explained(directory):
             shutil.rmtree(directory / STATE_NAME, ignore_errors=True)
             self.store: Final = LayeredStore.open(directory / STATE_NAME)
@@ -99,20 +106,20 @@ class ArchiveReplay:
         self.store.close()
 
     def run(self) -> None:
-        """Reach the target, and make the state durable."""
+        """Rebuild the state up to the target, and make it durable."""
         self.install(read_listing(self._archive, self._target))
         self.advance()
 
     def install(self, listing: ArchiveListing) -> Base:
-        """Begin with the best of the listed bases that is intact, and return it."""
+        """Install the best intact base of the listing, and return it."""
         best = base = choose_base(listing, self._target)
         while True:
             try:
                 self._install(base)
                 return base
             except ArchiveDamaged as damage:
-                why = str(damage)
-            listing = replace(listing, damage={**listing.damage, base: why})
+                reason = str(damage)
+            listing = replace(listing, damage={**listing.damage, base: reason})
             try:
                 base = choose_base(listing, self._target)
             except ArchiveDamaged as damage:
@@ -120,22 +127,24 @@ class ArchiveReplay:
                 if best not in bases and any(other > best for other in bases):
                     raise BaseReplaced from damage
                 raise ArchiveDamaged(f"{damage}. An earlier state may be intact; try --backup or --until") from damage
-            say(f"warning: {why}; using an older base, and more of the log")
+            say(f"warning: {reason}; using an older base, and more of the log")
 
     def _install(self, base: Base) -> None:
-        about = self._archive.describe_base(base)
-        if about.state_bytes > (free := shutil.disk_usage(self._directory).free):
-            needs = f"the metadata needs about {size_text(about.state_bytes)}, and {self._directory} has {size_text(free)} free"
-            raise ClientError(f"{needs}; use a larger disk (for a temporary copy, set TMPDIR)")
+        description = self._archive.describe_base(base)
+        if description.state_bytes > (free := shutil.disk_usage(self._directory).free):
+            raise ClientError(
+                f"the metadata needs about {size_text(description.state_bytes)}, and {self._directory} has "
+                f"{size_text(free)} free; use a larger disk (for a temporary copy, set TMPDIR)"
+            )
         with self._progress("reading the metadata") as advance, explained(self._directory):
 
             def chunks() -> Iterator[bytes]:
-                for chunk in self._archive.chunks(base, about):
-                    advance(len(chunk), about.state_bytes)
+                for chunk in self._archive.chunks(base, description):
+                    advance(len(chunk), description.state_bytes)
                     yield chunk
 
-            asyncio.run(self._applier.install(base.at, about.digest, chunks()))
-        self._base, self.wall_ns, self._digest = base, about.created_ns, about.digest
+            asyncio.run(self._applier.install(base.at, description.digest, chunks()))
+        self._base, self.wall_ns, self._digest = base, description.created_ns, description.digest
         self.intact_at = base.at
 
     def advance(self, on_record: Callable[[], None] = lambda: None) -> None:
@@ -147,15 +156,16 @@ class ArchiveReplay:
             try:
                 is_reached = self._apply(plan.segments, advance, on_record)
             except ArchiveDamaged as damage:
-                is_reached = self.store.digest == self._digest and self._is_at_time()  # the damage is behind the target
+                # Damage after the target does not matter.
+                is_reached = self.store.digest == self._digest and self._is_at_time()
                 if not is_reached:
                     self._require_not_overtaken()
-                    raise self._broken(str(damage)) from damage
+                    raise self._ends_early_error(str(damage)) from damage
             self.store.checkpoint()
         if not is_reached and not self._is_at_time():
             self._require_not_overtaken()
             if plan.missing:
-                raise self._broken(plan.missing, plan.unchanged_ns)
+                raise self._ends_early_error(plan.missing, plan.unchanged_ns)
 
     @property
     def position(self) -> Base:
@@ -163,28 +173,30 @@ class ArchiveReplay:
         return self._base._replace(at=self.intact_at)
 
     def _is_at_time(self) -> bool:
-        """Whether the state is that of the wanted time, so that it does not matter what follows."""
+        """Return whether the state has reached the requested time, so that later records do not matter."""
         return 0 < self._target.until_ns <= self.wall_ns + TICK_NS
 
     def further_groups(self) -> FurtherGroups:
-        """Decide which other Raft groups a restore of this state, the first group's, brings back.
+        """Decide which other Raft groups to restore together with this state, which must be the first group's.
 
-        A group that the catalog lacks was added within the last seconds, or while the first group's backups failed. But if
-        its timeline is older than this one, it belongs to a history that a restore, a recovery or a promotion has left."""
-        archive, known = self._archive, {one.number for one in catalog.groups(self.store)}
-        found = FurtherGroups([], [], {})
-        for group in sorted({one.group for one in archive.bases()} - {FIRST}):
+        A group that the catalog lacks was added within the last seconds, or while the first group's backups were failing, and
+        is restored. But if its timeline is older than the first group's, it belongs to a history that a restore, a recovery or
+        a promotion has abandoned.
+        """
+        archive, registered = self._archive, {record.number for record in catalog.groups(self.store)}
+        groups = FurtherGroups([], [], {})
+        for group in sorted({base.group for base in archive.bases()} - {FIRST}):
             target = RecoveryTarget(group, until_ns=self._target.until_ns)
             try:
                 base = choose_base(read_listing(archive, target), target)
-            except ArchiveDamaged:  # it has no state of that time
-                found.left_out.append(group)
+            except ArchiveDamaged:  # the group has no state for that time
+                groups.left_out.append(group)
             else:
-                is_current = group in known or _is_younger(archive, base, self._base)
-                (found.restored if is_current else found.left_out).append(group)
-        for group in sorted(known - {FIRST, *found.restored}):
-            found.missing[group] = [name for name, place in catalog.places(self.store) if place.group == group]
-        return found
+                is_current = group in registered or _is_younger(archive, base, self._base)
+                (groups.restored if is_current else groups.left_out).append(group)
+        for group in sorted(registered - {FIRST, *groups.restored}):
+            groups.missing[group] = [name for name, place in catalog.places(self.store) if place.group == group]
+        return groups
 
     def has_more(self) -> bool:
         """Whether the store has a later state by now."""
@@ -195,7 +207,8 @@ class ArchiveReplay:
         self, segments: list[ArchiveSegment], advance: Callable[[int, int], None], on_record: Callable[[], None]
     ) -> bool:
         """Apply the segments' records up to the target. Returns whether an earlier target was reached."""
-        store, backup, total = self.store, self._target.backup, sum([one.stored.size for one in segments])
+        store, backup = self.store, self._target.backup
+        total = sum([segment.stored.size for segment in segments])
         for segment, archived in zip(segments, self._archive.read_segments(segments), strict=True):
             for record in _records(archived, store.index_applied):
                 entry = log_format.decode_entry(record.index, record.payload)
@@ -204,11 +217,11 @@ class ArchiveReplay:
                 self._applier.apply(record.index, record.term, record.payload, Proposal(*entry[1:]))
                 self._digest = record.digest
                 if store.digest != record.digest:
-                    why = "which had another release, or damaged metadata"
-                    raise ArchiveDamaged(f"record {record.index} gives another result than in the cluster, {why}")
+                    cause = "which had another release, or damaged metadata"
+                    raise ArchiveDamaged(f"record {record.index} gives another result than in the cluster, {cause}")
                 self.wall_ns, self.intact_at = entry.wall_ns or self.wall_ns, record.index
                 on_record()
-                if store.hot_keys > _KEYS:
+                if store.hot_keys > _CHECKPOINT_KEYS:
                     store.checkpoint()
             advance(segment.stored.size, total)
         return backup is not None and store.index_applied >= backup.at
@@ -217,15 +230,18 @@ class ArchiveReplay:
         if is_overtaken(self._archive.bases(self._target.group), self._target, self.position):
             raise BaseReplaced
 
-    def _broken(self, why: str, unchanged_ns: int = 0) -> LogEndsEarly:
-        """An error that advises the latest time that works, because all Raft groups go back to it. `unchanged_ns`: until when
-        this group is known to have had no further change."""
-        before = time_text(max(self.wall_ns + TICK_NS, unchanged_ns))[:23]
-        return LogEndsEarly(f"{why}. The backups are intact up to {before} UTC; to restore that state, add --until '{before}'")
+    def _ends_early_error(self, reason: str, unchanged_ns: int = 0) -> LogEndsEarly:
+        """Return an error that suggests the latest --until that works.
+
+        The time should be as late as possible, because all Raft groups go back to it. This group is known to have had no
+        further change until `unchanged_ns`.
+        """
+        until = time_text(max(self.wall_ns + TICK_NS, unchanged_ns))[:23]
+        return LogEndsEarly(f"{reason}. The backups are intact up to {until} UTC; to restore that state, add --until '{until}'")
 
 
 def _records(segment: changelog_pb2.ArchivedSegment, after: int) -> Iterator[changelog_pb2.Record]:
     for batch in segment.batches:
         if batch.last > after:
             raw = inflate(batch.records, batch.size) if batch.deflated else batch.records
-            yield from [one for one in changelog_pb2.Records.FromString(raw).records if one.index > after]
+            yield from [record for record in changelog_pb2.Records.FromString(raw).records if record.index > after]

@@ -1,4 +1,4 @@
-"""Finds the archive that a command means, and the backups in it. If a name could mean two things, it shows both and asks."""
+"""Finds the archive that a command refers to, and the backups in it. If a name is ambiguous, the error lists the choices."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class OpenedArchive:
 
 
 class Backup(NamedTuple):
-    """A volume's latest state, or an earlier backup. `is_damaged`: its description is, so `about` is incomplete."""
+    """A volume's latest state, or an earlier backup. If `is_damaged` is set, its description `about` is incomplete."""
 
     entry: Latest | Earlier
     about: admin_pb2.Backup
@@ -47,7 +47,7 @@ class Backup(NamedTuple):
 
     @property
     def warning(self) -> str:
-        """What to tell the user if it `is_damaged`."""
+        """The warning to show if the backup's description is damaged."""
         advice = f"you can still restore it with --volume {self.about.volume}"
         return f"the description of backup {self.name} of volume {self.about.volume} is damaged; {advice}"
 
@@ -57,8 +57,11 @@ class Backup(NamedTuple):
 
 
 class WritingCluster(NamedTuple):
-    """The Raft cluster that has written a latest state. `admins`: its admin addresses then, with commas. `written_s`: when, in
-    seconds since the epoch."""
+    """The cluster that has written a Raft group's latest state.
+
+    `written_s` is the time of that write, in seconds since the epoch. `admins` has the cluster's admin addresses at that time,
+    separated by commas.
+    """
 
     cluster_id: str
     admins: str
@@ -72,7 +75,7 @@ def is_store(text: str) -> bool:
 
 @contextlib.contextmanager
 def of_cluster(settings: admin_pb2.BackupSettings | admin_pb2.SetBackupsReply) -> Iterator[OpenedArchive]:
-    """The archive of a running cluster. Raises ClientError, also for errors of the store later."""
+    """Open the archive of a running cluster. Raises ClientError, also for errors of the store inside the `with` block."""
     if not settings.store:
         raise ClientError(f"this cluster makes no backups; set them up with: {command('backup', 'setup', '--store', 'STORE')}")
     with _opened(settings.store) as store:
@@ -81,18 +84,24 @@ def of_cluster(settings: admin_pb2.BackupSettings | admin_pb2.SetBackupsReply) -
 
 @contextlib.contextmanager
 def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[OpenedArchive]:
-    """The only current archive in a store, or that with the ID `cluster`. Raises ClientError, also for later store errors."""
+    """Open the archive with the ID `cluster`, or the store's only current archive if `cluster` is empty.
+
+    Raises ClientError, also for errors of the store inside the `with` block.
+    """
     with _opened(url) as store:
-        found = archives_in(store)
-        cluster = cluster or _continued(store, found, key_file)
-        if cluster not in found and (cluster or len(found) != 1):
-            raise _undecided(url, store, found, cluster, key_file)
-        name = cluster or next(iter(found))
-        yield OpenedArchive(Archive(store, name, backup_setup.read_key(found[name], key_file)), url)
+        archives = archives_in(store)
+        cluster = cluster or _only_current_archive(store, archives, key_file)
+        if cluster not in archives and (cluster or len(archives) != 1):
+            raise _choice_error(url, store, archives, cluster, key_file)
+        name = cluster or next(iter(archives))
+        yield OpenedArchive(Archive(store, name, backup_setup.read_key(archives[name], key_file)), url)
 
 
-def _continued(store: ObjectStore, keys: dict[str, str], key_file: Path | None) -> str:
-    """Among several archives with one recovery key, as after a failback, the only one that has not ended; otherwise empty."""
+def _only_current_archive(store: ObjectStore, keys: dict[str, str], key_file: Path | None) -> str:
+    """Return the ID of the only archive that has not ended, if several share one recovery key, as after a failback.
+
+    Return "" in all other cases.
+    """
     if len(keys) > 1 and len(key_names := set(keys.values())) == 1:
         with contextlib.suppress(KeyUnusable):
             key = backup_setup.read_key(key_names.pop(), key_file)
@@ -104,16 +113,18 @@ def _continued(store: ObjectStore, keys: dict[str, str], key_file: Path | None) 
 def require_choice(url: str, key_file: Path | None) -> NoReturn:
     """Raise the ClientError that shows the archives in a store, even if there is only one."""
     with _opened(url) as store:
-        raise _undecided(url, store, archives_in(store), "", key_file)
+        raise _choice_error(url, store, archives_in(store), "", key_file)
 
 
-def _undecided(url: str, store: ObjectStore, found: dict[str, str], cluster: str, key_file: Path | None) -> ClientError:
-    if not found:
-        why = f"{url} has no backups; `keelfs status` of a cluster names the store that has them"
-        return ClientError(why, exit_code=ExitCode.NO_VOLUME)
-    lines = [f"  {name}  {summary(store, name, key, key_file)}" for name, key in found.items()]
-    what = f"no backups of cluster {cluster}" if cluster else f"the backups of {counted(len(found), 'cluster', 'clusters')}"
-    return ClientError("\n".join([f"{url} has {what}; choose one with --cluster:", *lines]), exit_code=ExitCode.USAGE)
+def _choice_error(url: str, store: ObjectStore, archives: dict[str, str], cluster: str, key_file: Path | None) -> ClientError:
+    if not archives:
+        message = f"{url} has no backups; `keelfs status` of a cluster names the store that has them"
+        return ClientError(message, exit_code=ExitCode.NO_VOLUME)
+    lines = [f"  {name}  {summary(store, name, key, key_file)}" for name, key in archives.items()]
+    contents = (
+        f"no backups of cluster {cluster}" if cluster else f"the backups of {counted(len(archives), 'cluster', 'clusters')}"
+    )
+    return ClientError("\n".join([f"{url} has {contents}; choose one with --cluster:", *lines]), exit_code=ExitCode.USAGE)
 
 
 @contextlib.contextmanager
@@ -123,13 +134,13 @@ def _opened(url: str) -> Iterator[ObjectStore]:
 
 
 def summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None) -> str:
-    """What helps to recognize the cluster of an archive."""
+    """Return a one-line description that helps the user recognize the cluster of an archive."""
     try:
         archive = Archive(store, name, backup_setup.read_key(key_name, key_file))
         if (writer := last_writer(archive, 1)) is None:
             return "is empty"
         ending = archive.ending()
-        volumes = ", ".join(one.volume for one in archive.describe(archive.volumes()[0][:5]))
+        volumes = ", ".join(description.volume for description in archive.describe(archive.volumes()[0][:5]))
         facts = f"at {writer.admins}, last written {second_text(writer.written_s)}, with {volumes or 'no volumes'}"
         return f"{facts}; since then, {ending}" if ending else facts
     except KeyUnusable:
@@ -139,44 +150,47 @@ def summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None)
 
 
 def why_outdated(archive: Archive) -> str:
-    """Say that the cluster has stopped writing to this archive, and why; empty if it has not. Raises ObjectStoreError."""
+    """Return a message on why the cluster has stopped writing to this archive, or "" if it has not. Raises ObjectStoreError."""
     ending = archive.ending()
     return ending and f"these backups are not the cluster's newest: {ending}"
 
 
 def last_writer(archive: Archive, group: int) -> WritingCluster | None:
-    """Who has written the latest state of a Raft group; None if no base can be read."""
+    """Return the cluster that has written the latest state of a Raft group, or None if no base can be read."""
     for base in reversed(archive.bases(group)):
         with contextlib.suppress(ArchiveDamaged):  # a replay reports it
-            about = archive.describe_base(base)
-            found = WritingCluster(about.cluster_id, about.admins, about.created_ns // 10**9)
-            for last in chain(base.at, [one for one in archive.segments(group, base) if one.timeline == base.timeline])[-1:]:
-                found = found._replace(written_s=int(last.stored.modified_s))
+            description = archive.describe_base(base)
+            writer = WritingCluster(description.cluster_id, description.admins, description.created_ns // 10**9)
+            segments = [segment for segment in archive.segments(group, base) if segment.timeline == base.timeline]
+            for last in chain(base.at, segments)[-1:]:
+                writer = writer._replace(written_s=int(last.stored.modified_s))
                 with contextlib.suppress(ArchiveDamaged):
-                    found = found._replace(admins=next(archive.read_segments([last])).admins)
-            return found
+                    writer = writer._replace(admins=next(archive.read_segments([last])).admins)
+            return writer
     return None
 
 
 def backups(archive: Archive, volume: str = "") -> list[Backup]:
-    """The backups of all volumes, or of those with this name or uuid. They come by volume, and then oldest first. Prints a
-    warning for each damaged description."""
+    """Return the backups of all volumes, or of the volumes with this name or UUID, by volume and then oldest first.
+
+    Prints a warning for each damaged description.
+    """
     entries = _listed(archive)
-    if volume:  # a name is only in the contents, and one entry for each volume tells it
+    if volume:  # only descriptions have the volume's name, so read one for each volume
         samples = archive.intact_descriptions(list({entry.uuid: entry for entry in entries}.values()))
         others = {entry.uuid for entry, about in samples.items() if not Backup(entry, about).is_of(volume)}
-        entries = [one for one in entries if one.uuid not in others]
-    found = described(archive, entries)
-    for backup in found:
+        entries = [entry for entry in entries if entry.uuid not in others]
+    matching = described(archive, entries)
+    for backup in matching:
         if backup.is_damaged:
             say(f"warning: {backup.warning}")
-    found = [backup for backup in found if not volume or backup.is_of(volume)]
-    groups = {one.entry.group for one in found if isinstance(one.entry, Latest)}
+    matching = [backup for backup in matching if not volume or backup.is_of(volume)]
+    groups = {backup.entry.group for backup in matching if isinstance(backup.entry, Latest)}
     writers = {group: last_writer(archive, group) for group in groups}
-    for one in found:
-        if isinstance(one.entry, Latest) and (writer := writers[one.entry.group]) is not None:
-            one.about.created_s = writer.written_s
-    return sorted(found, key=lambda one: (one.about.volume, one.about.uuid))
+    for backup in matching:
+        if isinstance(backup.entry, Latest) and (writer := writers[backup.entry.group]) is not None:
+            backup.about.created_s = writer.written_s
+    return sorted(matching, key=lambda backup: (backup.about.volume, backup.about.uuid))
 
 
 def _listed(archive: Archive, uuid: str = "") -> list[Latest | Earlier]:
@@ -185,50 +199,62 @@ def _listed(archive: Archive, uuid: str = "") -> list[Latest | Earlier]:
 
 
 def described(archive: Archive, entries: Sequence[Latest | Earlier]) -> list[Backup]:
-    """Describe entries. If one cannot be read, its volume is listed again, because the cluster may have replaced or removed it.
-    Otherwise it is damaged, but its signed name has all that a restore needs."""
+    """Read the descriptions of these entries.
+
+    If a description cannot be read, its volume is listed again, because the cluster may have replaced or removed the entry. If
+    it still cannot be read, it is damaged, but the entry's signed name has all that a restore needs.
+    """
     intact = archive.intact_descriptions(entries)
     incomplete = {entry.uuid for entry in entries if entry not in intact}
     result = [Backup(entry, about) for entry, about in intact.items() if entry.uuid not in incomplete]
     for uuid in sorted(incomplete):
-        intact = archive.intact_descriptions(listed := _listed(archive, uuid))
+        listed = _listed(archive, uuid)
+        intact = archive.intact_descriptions(listed)
         result += [Backup(entry, intact[entry]) if entry in intact else _guessed(archive, entry) for entry in listed]
     return result
 
 
 def _guessed(archive: Archive, entry: Latest | Earlier) -> Backup:
     about = archive.guess_description(entry)
-    about.ends_timeline = isinstance(entry, Earlier)  # unknown. With this value, a restore searches for its store
+    # The real value is unknown. This one makes a restore search for the backup's store.
+    about.ends_timeline = isinstance(entry, Earlier)
     return Backup(entry, about, is_damaged=True)
 
 
 def why_unusable(archive: Archive, listed: Sequence[Backup]) -> list[str]:
-    """One sentence for each of these backups whose base or log is incomplete."""
+    """Return one message for each of these backups whose base or log is incomplete."""
     earlier = [backup.entry for backup in listed if isinstance(backup.entry, Earlier)]
-    of_earlier, of_groups = inventory.unusable(archive, earlier), {}
+    backup_errors, group_errors = inventory.unusable(archive, earlier), {}
     for group in {backup.entry.group for backup in listed if isinstance(backup.entry, Latest)}:
         target = RecoveryTarget(group)
         try:
-            of_groups[group] = inventory.dry_run(archive, inventory.read_listing(archive, target, earlier), target)[0].missing
+            group_errors[group] = inventory.dry_run(archive, inventory.read_listing(archive, target, earlier), target)[
+                0
+            ].missing
         except ArchiveDamaged as damage:
-            of_groups[group] = str(damage)
-    return [
-        f"backup {backup.name} of volume {backup.about.volume} cannot be restored: {why}"
-        for backup in listed
-        if (why := of_earlier.get(backup.entry) if isinstance(backup.entry, Earlier) else of_groups[backup.entry.group])
-    ]
+            group_errors[group] = str(damage)
+    messages = []
+    for backup in listed:
+        reason = backup_errors.get(backup.entry) if isinstance(backup.entry, Earlier) else group_errors[backup.entry.group]
+        if reason:
+            messages.append(f"backup {backup.name} of volume {backup.about.volume} cannot be restored: {reason}")
+    return messages
 
 
 def chosen(source: OpenedArchive, volume: str, name: str) -> Backup:
-    """One backup of the volume with this name or uuid. Raises ClientError unless exactly one fits."""
-    every = backups(source.archive, volume)
-    fitting = list({one.about.uuid: one for one in every if one.name == name}.values())
-    if not fitting:
-        what = f"no backup {name} of volume {volume} (its newest is {every[-1].name})" if every else f"no volume {volume}"
-        why = f"the backups have {what}; see them with: {command('backup', 'list', source.url)}"
-        raise ClientError(why, exit_code=ExitCode.NO_VOLUME)
-    if len(fitting) > 1:
-        lines = [f"  {one.about.uuid}  as of {second_text(one.about.created_s)}, in {one.about.store}" for one in fitting]
-        why = f"{len(fitting)} volumes are called {volume}; choose one by its uuid, with --volume:"
-        raise ClientError("\n".join([why, *lines]), exit_code=ExitCode.USAGE)
-    return fitting[0]
+    """Return the backup `name` of the volume with this name or UUID. Raises ClientError unless exactly one matches."""
+    available = backups(source.archive, volume)
+    matches = list({backup.about.uuid: backup for backup in available if backup.name == name}.values())
+    if not matches:
+        problem = (
+            f"no backup {name} of volume {volume} (its newest is {available[-1].name})" if available else f"no volume {volume}"
+        )
+        message = f"the backups have {problem}; see them with: {command('backup', 'list', source.url)}"
+        raise ClientError(message, exit_code=ExitCode.NO_VOLUME)
+    if len(matches) > 1:
+        lines = [
+            f"  {backup.about.uuid}  as of {second_text(backup.about.created_s)}, in {backup.about.store}" for backup in matches
+        ]
+        message = f"{len(matches)} volumes are called {volume}; choose one by its uuid, with --volume:"
+        raise ClientError("\n".join([message, *lines]), exit_code=ExitCode.USAGE)
+    return matches[0]

@@ -1,5 +1,8 @@
-"""Restores one volume beside the live one: rebuilds its Raft group's state in a temporary directory, and loads the volume from
-there, like a dump. The copy shares the objects, and deletes none of them."""
+"""Restores one volume from a backup, as a copy beside the live volume.
+
+The state of its Raft group is rebuilt in a temporary directory, and the volume is loaded from there like a dump. The copy
+shares the objects of the original, and never deletes them.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,11 @@ from keelfs.protos.dump_frames import Frame
 
 
 class RestoredVolume(NamedTuple):
-    """A restored volume. `wall_ns` is the time of day of its state. `is_filtered`: it lacks what earlier backups leave out."""
+    """A restored volume.
+
+    `wall_ns` is the wall-clock time of the restored state. `is_filtered` means that the volume lacks the files that earlier
+    backups exclude.
+    """
 
     loaded: Loaded
     wall_ns: int
@@ -52,50 +59,62 @@ class RestoredVolume(NamedTuple):
 def restore(
     source: OpenedArchive, backup: Backup, until_ns: int, client: AdminClient, name: str, progress: Progress
 ) -> RestoredVolume:
-    """Create the volume `name` in the client's cluster. `until_ns`: a time of day, in place of the latest state. Raises
-    ClientError and ObjectStoreError."""
+    """Restore `backup` as a new volume `name` in the client's cluster.
+
+    A nonzero `until_ns` selects the state at that wall-clock time instead of the latest state. Raises ClientError and
+    ObjectStoreError.
+    """
     earlier = backup.entry if isinstance(backup.entry, Earlier) else None
     target = RecoveryTarget(backup.entry.group, earlier, until_ns)
-    _require_free(client, name)
+    _require_unused_name(client, name)
     with (
         tempfile.TemporaryDirectory(prefix="keelfs-restore-") as directory,
         ArchiveReplay(source.archive, target, Path(directory), progress) as replay,
     ):
         replay.run()
         if earlier is None and not until_ns:
-            replay.advance()  # a live volume goes on deleting data until the copy has marked it as shared
+            # Catch up once more, because a live volume keeps deleting data until the copy has marked it as shared.
+            replay.advance()
         state = replay.store
-        volume = _with_uuid(state, backup.about.uuid)
+        volume = _volume_by_uuid(state, backup.about.uuid)
         is_filtered = earlier is not None and not backup.about.ends_timeline
         if earlier is not None and backup.is_damaged:
             is_filtered = snapshot_of(state, volume, earlier.name) is not None
         txn = KeptByBackup(state) if is_filtered else state
-        dump = hashlib.sha256(state.digest + backup.about.uuid.encode()).hexdigest()[:32]  # so that a repetition continues
+        # The ID is deterministic, so that repeating the command resumes an interrupted load.
+        dump_id = hashlib.sha256(state.digest + backup.about.uuid.encode()).hexdigest()[:32]
         try:
             root = load_known(state, volume.root)
-            about = tree_dump.header(state, volume, root, path=b"", index=state.index_applied, cluster_id="", dump=dump)
+            header = tree_dump.header(state, volume, root, path=b"", index=state.index_applied, cluster_id="", dump=dump_id)
             walk = tree_dump.TreeWalk(txn, root)
             with progress("creating the volume") as advance:
 
                 def frames() -> Iterator[Frame]:
-                    yield Frame(dump_frames.HEADER, about.SerializeToString())
+                    yield Frame(dump_frames.HEADER, header.SerializeToString())
                     for batch in walk.batches():
-                        advance(len(message := batch.SerializeToString()), 0)
+                        message = batch.SerializeToString()
+                        advance(len(message), 0)
                         yield Frame(dump_frames.BATCH, message)
                     yield Frame(dump_frames.END, walk.end.SerializeToString())
 
                 store = _store_with_data(source, backup, until_ns, state, volume, client)
                 return RestoredVolume(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns, is_filtered)
         except (CorruptState, FsError) as error:
-            why = f"the volume was damaged when this backup was made ({error})"
-            raise ClientError(f"{why}; destroy volume {name} if it exists, and choose an earlier one with --backup") from error
+            reason = f"the volume was damaged when this backup was made ({error})"
+            raise ClientError(
+                f"{reason}; destroy volume {name} if it exists, and choose an earlier one with --backup"
+            ) from error
 
 
 def moved_store(source: OpenedArchive, txn: ReadTxn, volume: Volume) -> str:
-    """The URL of the source, if the volume had its data beside the backups, and that store has this other address now. Else
-    empty. Raises ObjectStoreError."""
-    settings, before = VolumeSettings.parse(volume.settings_json), backups.settings(txn)
-    if before is None or source.url == before.store or settings.store_url != before.store:
+    """Return the new URL of the volume's store if its address has changed since the backup, or else "".
+
+    This is only detected if the volume kept its data in the same store as the backups, which is now at `source.url`. Raises
+    ObjectStoreError.
+    """
+    settings = VolumeSettings.parse(volume.settings_json)
+    backup_settings = backups.settings(txn)
+    if backup_settings is None or source.url == backup_settings.store or settings.store_url != backup_settings.store:
         return ""
     owner = ownership.read(source.archive.store, settings.objects(volume.name).prefix)
     return source.url if owner is not None and owner.volume == settings.uuid else ""
@@ -104,31 +123,36 @@ def moved_store(source: OpenedArchive, txn: ReadTxn, volume: Volume) -> str:
 def _store_with_data(
     source: OpenedArchive, backup: Backup, until_ns: int, txn: ReadTxn, volume: Volume, client: AdminClient
 ) -> str:
-    """The store that has a backup's data. The volume may have moved since, or got a mirror's store. But such a store has only
-    the data of its own cluster's history, and not that of changes which a promotion or a restore has lost. Raises ClientError
-    if the data is spread over two stores, because a copy has only one."""
-    settings, present = VolumeSettings.parse(volume.settings_json), ""
-    if (live := _live(client, backup)) is not None:
-        present = (stores := store_owner.store_urls(live))[-1]
+    """Return the URL of the store that holds a backup's data.
+
+    Since the backup, the volume may have moved to another store or switched to a mirror's store. Such a store only holds the
+    data of its own cluster's history, not that of changes lost in a promotion or a restore. Raises ClientError if the data is
+    spread over two stores, because a copy can use only one.
+    """
+    settings = VolumeSettings.parse(volume.settings_json)
+    current_url = ""
+    if (live := _live_volume(client, backup)) is not None:
+        stores = store_owner.store_urls(live)
+        current_url = stores[-1]
         if live.archive == source.archive.id and not backup.about.ends_timeline:
-            if len(stores) > 1 and (settings.previous_store or settings.store_url != present):
-                raise _still_moving(live.name, stores[0])
-            return present
+            if len(stores) > 1 and (settings.previous_store or settings.store_url != current_url):
+                raise _still_moving_error(live.name, stores[0])
+            return current_url
     elif settings.previous_store and isinstance(backup.entry, Latest) and not until_ns:
-        raise _still_moving(volume.name, settings.store_url)
-    then = moved_store(source, txn, volume) or settings.store_url
-    with suppress(ObjectStoreError), closing(open_store(then, create=False)) as store:
+        raise _still_moving_error(volume.name, settings.store_url)
+    original_url = moved_store(source, txn, volume) or settings.store_url
+    with suppress(ObjectStoreError), closing(open_store(original_url, create=False)) as store:
         prefix = settings.objects(volume.name).prefix
-        # After a switchover, that store is a mirror's. Only after a promotion does it keep data for these backups.
-        if present and mirror_store.is_of_mirror(store) and not sharing.is_borrowed(store, prefix, source.archive.id):
-            return present
+        # After a switchover, the original store belongs to a mirror. It keeps the data of these backups only after a promotion.
+        if current_url and mirror_store.is_of_mirror(store) and not sharing.is_borrowed(store, prefix, source.archive.id):
+            return current_url
         if any(store.list(f"{prefix}/{sharing.FOLDER}/")):
-            return then
-    latest = [one.about.store for one in backups_of(source.archive, settings.uuid) if isinstance(one.entry, Latest)]
-    return present or next(filter(None, latest), then)
+            return original_url
+    latest_urls = [other.about.store for other in backups_of(source.archive, settings.uuid) if isinstance(other.entry, Latest)]
+    return current_url or next(filter(None, latest_urls), original_url)
 
 
-def _still_moving(name: str, store: str) -> ClientError:
+def _still_moving_error(name: str, store: str) -> ClientError:
     finish = command("volume", "set", f"keel://SERVER/{name}", "--store", store)
     return ClientError(
         f"volume {name} is moving to another store, so a copy would lack some of its data. Choose the last backup from before "
@@ -136,19 +160,19 @@ def _still_moving(name: str, store: str) -> ClientError:
     )
 
 
-def _live(client: AdminClient, backup: Backup) -> admin_pb2.Volume | None:
-    """The volume of a backup, if it is in the client's cluster."""
-    found = find_volume(client, backup.about.volume)
-    return found if found is not None and VolumeSettings.parse(found.settings_json).uuid == backup.about.uuid else None
+def _live_volume(client: AdminClient, backup: Backup) -> admin_pb2.Volume | None:
+    """Return the backed-up volume if it exists in the client's cluster."""
+    volume = find_volume(client, backup.about.volume)
+    return volume if volume is not None and VolumeSettings.parse(volume.settings_json).uuid == backup.about.uuid else None
 
 
-def _require_free(client: AdminClient, name: str) -> None:
-    """Refuse before the state is rebuilt, which may take minutes."""
-    if (found := find_volume(client, name)) is not None and not found.loading:
+def _require_unused_name(client: AdminClient, name: str) -> None:
+    """Raise ClientError if the volume name is taken. This is checked first, because rebuilding the state may take minutes."""
+    if (volume := find_volume(client, name)) is not None and not volume.loading:
         raise ClientError(f"volume {name!r} exists; restore into a volume with another name", errno=errno.EEXIST)
 
 
-def _with_uuid(txn: ReadTxn, uuid: str) -> Volume:
+def _volume_by_uuid(txn: ReadTxn, uuid: str) -> Volume:
     for volume in reads.volumes(txn):
         if volume.is_live and VolumeSettings.parse(volume.settings_json).uuid == uuid:
             return volume
@@ -156,7 +180,7 @@ def _with_uuid(txn: ReadTxn, uuid: str) -> Volume:
 
 
 class KeptByBackup:
-    """A ReadTxn without what an earlier backup's snapshot leaves out, and whose data it therefore does not keep."""
+    """A ReadTxn that hides the files that an earlier backup's snapshot excludes, because their data is not kept."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn

@@ -1,1 +1,1 @@
-"""`keelfs doctor`: probes gather facts, pure rules judge them, and a bundle packs the result for support."""
+"""`keelfs doctor`: probes gather facts, pure rules evaluate them, and a support bundle packs the results."""

@@ -1,7 +1,7 @@
-"""The support bundle: a tar.gz of findings, states and the ends of logs.
+"""The support bundle: a tar.gz of findings, status replies and log tails.
 
-Only what this module names is collected: no key, token, or file of credentials, and of the environment only `_VARIABLES`.
-Everything then passes through the Redactor.
+Only the items listed in this module are collected: no keys, tokens or credential files, and no environment variables except
+`_VARIABLES`. Everything then passes through the Redactor.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ CONTAINS: Final = (
     "Look through it before you send it."
 )
 FOLDER: Final = "keelfs-doctor"
-TAIL_BYTES: Final = 512 << 10  # of each log
+TAIL_BYTES: Final = 512 << 10  # per log
 _LOGS_MAX: Final = 32
 _AWS_FILE_BYTES_MAX: Final = 256 << 10
 _JOURNAL: Final = ("journalctl", "--no-pager", "--quiet", "--output=short-iso", "--lines=2000", "--unit=keelfs*")
@@ -64,33 +64,34 @@ _VARIABLES: Final = (
 
 
 def collect(probes: Probes, scope: DoctorScope, findings: object, replies: Mapping[str, Probe[Message]]) -> dict[str, bytes]:
-    """The files of the bundle, redacted, by name. The manifest says why a file is missing."""
-    pids = [seen.fact.pid for seen in probes.observations() if isinstance(seen.fact, Descriptors)]
-    known = probes.start(partial(_secrets_of_others, pids))
+    """Return the redacted files of the bundle, by name. The manifest gives the reason for each missing file."""
+    pids = [observation.fact.pid for observation in probes.observations() if isinstance(observation.fact, Descriptors)]
+    secrets_probe = probes.start(partial(_external_secrets, pids))
     parts: dict[str, Probe[Any]] = {
         "versions.json": probes.start(_versions, steps=2),
         "settings.json": probes.start(partial(_settings, scope), steps=2),
-        **{f"states/{_safe(name)}.json": reply for name, reply in replies.items()},
+        **{f"states/{_safe_file_name(name)}.json": reply for name, reply in replies.items()},
         "logs/journal.log": probes.start(partial(_journal, probes.limit_s), steps=2),
     }
     logs = [*scope.logs, *(log_path(served_at(mount)) for mount in scope.mounts)]
-    sources = {f"logs/{number}-{_safe(path.name)}": path for number, path in enumerate(dict.fromkeys(logs), 1)}
+    sources = {f"logs/{number}-{_safe_file_name(path.name)}": path for number, path in enumerate(dict.fromkeys(logs), 1)}
     parts |= {name: probes.start(partial(_log, path), steps=2) for name, path in list(sources.items())[:_LOGS_MAX]}
-    others = known.result()
-    redactor = Redactor(secrets_in(os.environ.items()) | (set() if isinstance(others, Unknown) else others))
-    files, missing = {"findings.json": _encoded(findings, redactor)}, {}
+    external_secrets = secrets_probe.result()
+    redactor = Redactor(secrets_in(os.environ.items()) | (set() if isinstance(external_secrets, Unknown) else external_secrets))
+    files = {"findings.json": _encoded(findings, redactor)}
+    missing = {}
     for name, part in parts.items():
-        if isinstance(found := part.result(), Unknown):
-            missing[name] = found.why
-        elif found is not None:
-            files[name] = _encoded(found, redactor)
-    listed = [{"name": name, "bytes": len(data), "source": str(sources.get(name, ""))} for name, data in files.items()]
-    manifest = {"format": 1, "created_s": int(time.time()), "contains": CONTAINS, "files": listed, "missing": missing}
+        if isinstance(content := part.result(), Unknown):
+            missing[name] = content.reason
+        elif content is not None:
+            files[name] = _encoded(content, redactor)
+    entries = [{"name": name, "bytes": len(data), "source": str(sources.get(name, ""))} for name, data in files.items()]
+    manifest = {"format": 1, "created_s": int(time.time()), "contains": CONTAINS, "files": entries, "missing": missing}
     return {"manifest.json": _encoded(manifest, redactor), **files}
 
 
 def _encoded(content: Any, redactor: Redactor) -> bytes:
-    """A log, a protobuf message or a JSON document."""
+    """Redact a log, a protobuf message or a JSON document, and encode it as a file."""
     if isinstance(content, str):
         return "\n".join(plain(line, keep="\t") for line in redactor.text(content).split("\n")).encode()
     if not isinstance(content, dict):
@@ -98,57 +99,61 @@ def _encoded(content: Any, redactor: Redactor) -> bytes:
     return json.dumps(redactor.document(content), indent=2).encode() + b"\n"
 
 
-def _safe(name: str) -> str:
+def _safe_file_name(name: str) -> str:
     return re.sub(r"[^\w.-]", "_", name, flags=re.ASCII)[:80]
 
 
 def _versions() -> dict[str, Any]:
-    found = {"keelfs": __version__, "python": platform.python_version(), "platform": platform.platform()}
+    versions = {"keelfs": __version__, "python": platform.python_version(), "platform": platform.platform()}
     for name in _PACKAGES:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            found[name] = importlib.metadata.version(name)
-    return found
+            versions[name] = importlib.metadata.version(name)
+    return versions
 
 
 def _settings(scope: DoctorScope) -> dict[str, Any]:
     nodes = {}
     for directory in scope.directories:
-        with contextlib.suppress(ClientError):  # the findings say why
+        with contextlib.suppress(ClientError):  # the findings already report this error
             if (node := node_settings.read(directory.path)) is not None:
                 nodes[str(directory.path)] = asdict(node)
-    own = asdict(settings())
-    own["key_command"] = own["key_command"] and REDACTED  # it may hold the password of a key service
+    site_settings = asdict(settings())
+    site_settings["key_command"] = site_settings["key_command"] and REDACTED  # it may hold the password of a key service
     return {
-        "settings": own,
+        "settings": site_settings,
         "environment": {name: os.environ[name] for name in _VARIABLES if name in os.environ},
         "nodes": nodes,
         "mounts": {str(mount.mountpoint): mount.source for mount in scope.mounts},
     }
 
 
-def _secrets_of_others(pids: list[int]) -> set[str]:
-    """The secrets in the environments of the processes whose logs are collected, and in this user's files of keys."""
+def _external_secrets(pids: list[int]) -> set[str]:
+    """Return the secrets in the environments of the processes `pids`, and in this user's credential files."""
     lines = []
     for pid in pids:
         with contextlib.suppress(OSError):
             lines += os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
-    named = (("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config"), (KEYS_VARIABLE, ""))
-    of_buckets = [path for folder in KEYS_FOLDERS for path in glob.glob(f"{os.path.expanduser(folder)}/*.env")]
-    for path in (*(os.environ.get(variable) or user_home() / ".aws" / name for variable, name in named), *of_buckets):
+    defaults = (("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config"), (KEYS_VARIABLE, ""))
+    bucket_key_files = [path for folder in KEYS_FOLDERS for path in glob.glob(f"{os.path.expanduser(folder)}/*.env")]
+    credential_files = [os.environ.get(variable) or user_home() / ".aws" / name for variable, name in defaults]
+    for path in (*credential_files, *bucket_key_files):
         with contextlib.suppress(OSError), open(path, "rb") as file:
             lines += os.fsdecode(file.read(_AWS_FILE_BYTES_MAX)).splitlines()
     return secrets_in(line.partition("=")[::2] for line in lines)
 
 
 def _log(path: Path) -> str | Unknown | None:
-    """The tail of a log; None if it does not exist. Follows no link: root may be reading another user's directory."""
+    """Return the tail of a log, or None if it does not exist.
+
+    Links are refused, because root may be reading another user's directory.
+    """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
         return None
     try:
-        found = os.fstat(descriptor)
-        return _tail(descriptor) if stat.S_ISREG(found.st_mode) and found.st_nlink == 1 else Unknown("it is not a plain file")
+        info = os.fstat(descriptor)
+        return _tail(descriptor) if stat.S_ISREG(info.st_mode) and info.st_nlink == 1 else Unknown("it is not a plain file")
     finally:
         os.close(descriptor)
 
@@ -165,23 +170,23 @@ def _journal(limit_s: float) -> str | Unknown | None:
 
 
 def _tail(descriptor: int) -> str:
-    """The end of a file, in whole lines only: half a secret might not be recognised."""
+    """Return the tail of a file, starting at a line boundary, because a truncated secret might escape redaction."""
     start = max(os.fstat(descriptor).st_size - TAIL_BYTES, 0)
     data = os.pread(descriptor, TAIL_BYTES, start)
     return (data.partition(b"\n")[2] if start else data).decode(errors="replace")
 
 
 def write(path: Path, files: Mapping[str, bytes]) -> None:
-    """Create the archive, which only its owner can read. Raises ClientError, also if the name exists, even as a link."""
-    packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+    """Create the archive, readable only by its owner. Raises ClientError on failure, or if `path` exists (even as a link)."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         for name, data in files.items():
             member = tarfile.TarInfo(f"{FOLDER}/{name}")
             member.size, member.mode, member.mtime = len(data), 0o600, int(time.time())
             archive.addfile(member, io.BytesIO(data))
     try:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-            file.write(packed.getvalue())
+            file.write(buffer.getvalue())
     except FileExistsError:
         raise ClientError(f"{path} exists, and is not overwritten; name another file", exit_code=ExitCode.USAGE) from None
     except OSError as error:

@@ -1,4 +1,4 @@
-"""The table of checks: which rule judges which kind of fact. A new check is one row here, and one in the reference."""
+"""The table that maps each kind of fact to its rules. A new check needs a row here and a row in the reference docs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keelfs.base.exit_codes import ExitCode
 
 
 class Check(NamedTuple):
-    """A rule for one kind of fact. `if_failed`: the advice when the probe for that fact has failed."""
+    """A rule for one kind of fact. `if_failed` is the advice to show if the probe for that fact fails."""
 
     area: str
     name: str
@@ -21,8 +21,10 @@ class Check(NamedTuple):
     if_failed: str = ""
 
 
-_DISK: Final = "check the disk and its file system: dmesg | tail"
-_SERVERS: Final = "check that the servers run (on each of them: keelfs doctor), and the addresses and credentials"
+_DISK_ADVICE: Final = "check the disk and its file system: dmesg | tail"
+_SERVERS_ADVICE: Final = (
+    "check that the servers are running (run keelfs doctor on each), and check the addresses and credentials"
+)
 
 CHECKS: Final = (
     Check("machine", "kernel", facts.Kernel, machine.kernel),
@@ -34,9 +36,9 @@ CHECKS: Final = (
     Check("machine", "memory", facts.MemoryFacts, machine.memory),
     Check("machine", "clock-sync", facts.ClockSync, machine.clock_sync),
     Check("machine", "descriptors", facts.Descriptors, machine.descriptors),
-    Check("machine", "server", facts.ServerFacts, machine.server, _DISK),
-    Check("machine", "space", facts.SpaceFacts, machine.space, _DISK),
-    Check("machine", "fsync", facts.FsyncFacts, machine.fsync, _DISK),
+    Check("machine", "server", facts.ServerFacts, machine.server, _DISK_ADVICE),
+    Check("machine", "space", facts.SpaceFacts, machine.space, _DISK_ADVICE),
+    Check("machine", "fsync", facts.FsyncFacts, machine.fsync, _DISK_ADVICE),
     Check("mount", "alive", facts.Liveness, mount.alive),
     Check("mount", "connected", facts.MountState, mount.connected),
     Check("mount", "unstored", facts.MountState, mount.unstored),
@@ -52,10 +54,10 @@ CHECKS: Final = (
     Check("credentials", "key", facts.KeyFile, credentials.key, "put the key back, or name the right one with --tls-key"),
     Check("credentials", "token", facts.TokenFacts, credentials.token),
     Check("credentials", "grants", facts.Grants, credentials.grants),
-    Check("cluster", "health", facts.HealthFacts, cluster.health, _SERVERS),
+    Check("cluster", "health", facts.HealthFacts, cluster.health, _SERVERS_ADVICE),
     Check("cluster", "backups", facts.HealthFacts, cluster.backups),
     Check("cluster", "session", facts.SessionFacts, cluster.session),
-    Check("cluster", "ports", facts.ReachabilityFacts, cluster.ports, _SERVERS),
+    Check("cluster", "ports", facts.ReachabilityFacts, cluster.ports, _SERVERS_ADVICE),
     Check("cluster", "mtu", facts.RouteFacts, cluster.mtu),
     Check("cluster", "clock", facts.NodeClock, cluster.clock),
     Check("cluster", "versions", facts.Versions, cluster.versions),
@@ -75,55 +77,57 @@ class CheckResult(NamedTuple):
 
 
 def judge(observations: Sequence[facts.Observation]) -> list[CheckResult]:
-    """The findings, in the order of the table. Of several checks of a missing fact, only the first one is listed."""
-    findings, judged = [], set()
+    """Apply the rules, and return the findings in table order. A missing fact is reported only by its first check."""
+    findings, checked_kinds = [], set()
     for check in CHECKS:
         for kind, subject, fact in observations:
             if kind is not check.kind:
                 continue
             if not isinstance(fact, facts.Unknown):
                 findings += [CheckResult(check, subject, verdict) for verdict in check.rule(fact)]
-            elif kind not in judged:
-                verdict = problem(fact.why, check.if_failed, down=fact.down) if fact.failed else skipped(fact.why)
+            elif kind not in checked_kinds:
+                verdict = problem(fact.reason, check.if_failed, down=fact.down) if fact.failed else skipped(fact.reason)
                 findings.append(CheckResult(check, subject, verdict))
-        judged.add(check.kind)
-    nobody = any(kind is facts.HealthFacts and isinstance(fact, facts.Unknown) and fact.down for kind, _, fact in observations)
-    return _without_echoes(findings, nobody_answers=nobody)
+        checked_kinds.add(check.kind)
+    unreachable = any(
+        kind is facts.HealthFacts and isinstance(fact, facts.Unknown) and fact.down for kind, _, fact in observations
+    )
+    return _skip_symptoms(findings, cluster_unreachable=unreachable)
 
 
-def _without_echoes(findings: list[CheckResult], *, nobody_answers: bool) -> list[CheckResult]:
-    """Mark the problems that only echo a dead server as skipped. The one closest to the cause stays a problem."""
-    problems = [one for one in findings if one.verdict.status is Status.PROBLEM]
-    dead = {one.verdict.silent for one in problems if one.check.name == "server"} - {None}
-    silent = {one.verdict.silent for one in problems}
-    is_down = any(one.verdict.down for one in problems if one.check.name == "health")
+def _skip_symptoms(findings: list[CheckResult], *, cluster_unreachable: bool) -> list[CheckResult]:
+    """Mark problems that are only symptoms of a dead server as skipped. The finding closest to the cause stays a problem."""
+    problems = [finding for finding in findings if finding.verdict.status is Status.PROBLEM]
+    dead_nodes = {finding.verdict.silent for finding in problems if finding.check.name == "server"} - {None}
+    silent_nodes = {finding.verdict.silent for finding in problems}
+    is_down = any(finding.verdict.down for finding in problems if finding.check.name == "health")
 
-    def is_echo(one: CheckResult) -> bool:
+    def is_symptom(finding: CheckResult) -> bool:
         return {
-            "health": bool(dead) if nobody_answers else one.verdict.silent in dead,
-            "ports": nobody_answers or one.subject in silent,
-            "session": is_down and one.verdict.down,
-            "connected": nobody_answers,
-        }.get(one.check.name, False)
+            "health": bool(dead_nodes) if cluster_unreachable else finding.verdict.silent in dead_nodes,
+            "ports": cluster_unreachable or finding.subject in silent_nodes,
+            "session": is_down and finding.verdict.down,
+            "connected": cluster_unreachable,
+        }.get(finding.check.name, False)
 
     return [
-        one._replace(verdict=one.verdict._replace(status=Status.SKIPPED, advice=""))
-        if one in problems and is_echo(one)
-        else one
-        for one in findings
+        finding._replace(verdict=finding.verdict._replace(status=Status.SKIPPED, advice=""))
+        if finding in problems and is_symptom(finding)
+        else finding
+        for finding in findings
     ]
 
 
 def exit_code(findings: Sequence[CheckResult]) -> ExitCode:
     """The exit code for these findings, as in `keelfs status --check`. Warnings do not count."""
-    if any(one.verdict.down for one in findings):
+    if any(finding.verdict.down for finding in findings):
         return ExitCode.UNAVAILABLE
-    return ExitCode.PARTIAL if any(one.verdict.status is Status.PROBLEM for one in findings) else ExitCode.OK
+    return ExitCode.PARTIAL if any(finding.verdict.status is Status.PROBLEM for finding in findings) else ExitCode.OK
 
 
 def describe(findings: Sequence[CheckResult]) -> dict[str, Any]:
     """The findings as JSON (schema in docs/reference/json.md)."""
-    counts = {status.value: sum(one.verdict.status is status for one in findings) for status in Status}
+    counts = {status.value: sum(finding.verdict.status is status for finding in findings) for status in Status}
     return {
         "status": next((status for status in (Status.PROBLEM, Status.WARNING) if counts[status]), Status.OK).value,
         "exit_code": int(exit_code(findings)),

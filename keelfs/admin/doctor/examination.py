@@ -1,4 +1,4 @@
-"""One run of `keelfs doctor`: resolves the argument, starts all probes, judges their facts, and packs a bundle."""
+"""One run of `keelfs doctor`: resolves the argument, starts all probes, evaluates their facts, and packs a bundle."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ from keelfs.admin.doctor.probes.cluster import ClusterProbes
 from keelfs.admin.doctor.scope import scope_of
 from keelfs.base.errors import ClientError
 
-_PREPARING_S = 10.0  # the least time for finding the target, and for writing the bundle
+_REQUIRED_STEP_MIN_S = 10.0  # minimum timeout for resolving the target and for writing the bundle
 
 
 def examine(target: str, admin_at: str, limit_s: float, bundle_path: Path | None) -> dict[str, Any]:
-    """The findings as JSON. `limit_s`: for one step of a probe. Starts threads that may never end. Raises ClientError."""
-    patience_s = max(limit_s, _PREPARING_S)
-    scope = _required(partial(scope_of, target, admin_at), f"cannot examine {target or 'this machine'}", patience_s)
+    """Run all checks on `target`, and return the findings as a JSON document.
+
+    `limit_s` is the timeout for one step of a probe. This starts threads that may never exit. Raises ClientError.
+    """
+    timeout_s = max(limit_s, _REQUIRED_STEP_MIN_S)
+    scope = _run_required(partial(scope_of, target, admin_at), f"cannot examine {target or 'this machine'}", timeout_s)
     probes = Probes(limit_s)
     replies: dict[str, Probe[Message]] = {}
-    for number, one in enumerate(scope.mounts, 1):
-        replies[f"mount-{number}"] = mount.observe(probes, one)
+    for number, mount_entry in enumerate(scope.mounts, 1):
+        replies[f"mount-{number}"] = mount.observe(probes, mount_entry)
     machine.observe(probes, scope)
     if scope.remote is not None:
         cluster = ClusterProbes(probes, scope, scope.remote)
@@ -36,22 +39,22 @@ def examine(target: str, admin_at: str, limit_s: float, bundle_path: Path | None
     document = checks.describe(checks.judge(probes.observations()))
     if bundle_path is not None:
         files = bundle.collect(probes, scope, document, replies)
-        _required(partial(bundle.write, bundle_path, files), f"cannot write {bundle_path}", patience_s)
+        _run_required(partial(bundle.write, bundle_path, files), f"cannot write {bundle_path}", timeout_s)
     return document
 
 
-def _required(function: Callable[[], Any], what: str, limit_s: float) -> Any:
-    """The result of a step without which the run cannot go on. Raises ClientError."""
+def _run_required(function: Callable[[], Any], error_prefix: str, limit_s: float) -> Any:
+    """Run a mandatory step with a timeout, and return its result. Raises ClientError if it fails or times out."""
 
     def keep_error() -> Any:
         try:
             return function()
-        except ClientError as error:  # for its exit code
+        except ClientError as error:  # Probe would turn it into Unknown and lose the exit code
             return error
 
-    found = Probe(keep_error, limit_s).result()
-    if isinstance(found, Unknown):
-        raise ClientError(f"{what}: {found.why}")
-    if isinstance(found, ClientError):
-        raise found
-    return found
+    outcome = Probe(keep_error, limit_s).result()
+    if isinstance(outcome, Unknown):
+        raise ClientError(f"{error_prefix}: {outcome.reason}")
+    if isinstance(outcome, ClientError):
+        raise outcome
+    return outcome

@@ -1,4 +1,4 @@
-"""What the probes find out. Facts contain no secrets and no judgement. Times of day are seconds since the epoch."""
+"""The facts that probes gather. They contain no secrets and no verdicts. Timestamps are seconds since the epoch."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """Takes the place of a fact. `failed`: that is a problem, not only a skipped check. `down`: the cluster does not serve."""
+    """Stands in for a fact that could not be gathered.
 
-    why: str
+    With `failed`, the check reports a problem instead of being skipped. `down` means that the cluster is unavailable.
+    """
+
+    reason: str
     failed: bool = False
     down: bool = False
 
 
 class Observation(NamedTuple):
-    """A probe's result. `fact` is of the class `kind`, or Unknown. `subject`: the path, node or store that it describes."""
+    """A probe's result. `fact` is an instance of `kind`, or Unknown. `subject` is the path, node or store it describes."""
 
     kind: type
     subject: str
@@ -49,7 +52,7 @@ class Fuse:
 
 @dataclass(frozen=True, slots=True)
 class UserMounts:
-    """What users other than root need. `fusermount`: its path, or empty."""
+    """The prerequisites for mounting without root. `fusermount` is the path of that program, or empty if it is missing."""
 
     is_root: bool
     fusermount: str
@@ -59,7 +62,7 @@ class UserMounts:
 
 @dataclass(frozen=True, slots=True)
 class Descriptors:
-    """The descriptors of a running process, or with `pid` 0 of a server that this user would start."""
+    """The file descriptor limit and usage of a process. `pid` 0 stands for a server that this user would start."""
 
     pid: int
     is_server: bool
@@ -80,7 +83,7 @@ class ClockSync:
 
 @dataclass(frozen=True, slots=True)
 class Python:
-    """The interpreter. `without_c`: packages that run without their C extension."""
+    """The Python interpreter. `without_c` lists the packages that run without their C extension."""
 
     version: str
     is_optimised: bool
@@ -89,7 +92,7 @@ class Python:
 
 @dataclass(frozen=True, slots=True)
 class SpaceFacts:
-    """A disk's space. `use`: "data", "cache" or "store". `free_share`: what a cache leaves free."""
+    """A disk's space. `use` is "data", "cache" or "store". `free_share` is the fraction that a cache must leave free."""
 
     use: str
     available_bytes: int
@@ -104,8 +107,11 @@ class FsyncFacts:
 
 @dataclass(frozen=True, slots=True)
 class ServerFacts:
-    """The server of a data directory. `start`: the command that starts it. `blocker`: why it would refuse to start. `name`: of
-    the node; empty for a single server."""
+    """The server of a data directory.
+
+    `start` is the command that starts it, and `blocker` is the reason why it would refuse to start. `name` is the node's name,
+    or empty for a single server.
+    """
 
     pid: int | None
     start: str
@@ -118,7 +124,11 @@ class ServerFacts:
 
 @dataclass(frozen=True, slots=True)
 class Liveness:
-    """Whether a mount answers. `errno`: of statfs(2), or 0; None if it hangs. `connection`: its number in sysfs."""
+    """Whether a mount responds.
+
+    `errno` is the error of statfs(2), 0 on success, or None if the call hangs. `connection` is the number of the FUSE
+    connection in sysfs.
+    """
 
     mountpoint: str
     url: str
@@ -126,7 +136,7 @@ class Liveness:
     connection: int
     pid: int | None = None
     is_stopped: bool = False
-    reports: bool = False  # its process answers on its socket
+    reports: bool = False  # the mount process responds on its socket
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +159,11 @@ class MountState:
 
 @dataclass(frozen=True, slots=True)
 class CertificateFacts:
-    """A certificate. `expires_s`: of it or its CA. `used_at`: the host at which commands reach the node, if it is a node's."""
+    """A certificate.
+
+    `expires_s` is when it or its CA expires, whichever is first. For a node's certificate, `used_at` is the host through which
+    commands reach the node.
+    """
 
     owner: str
     ca: str
@@ -192,13 +206,13 @@ class HealthFacts:
 
 @dataclass(frozen=True, slots=True)
 class SessionFacts:
-    """A session was opened on these terms."""
+    """The terms of a session that was opened successfully."""
 
     terms: Terms
 
 
 class PortFacts(NamedTuple):
-    """A node's port. `use`: "client", "admin" or "peer". `needed`: this machine must reach it."""
+    """A node's port. `use` is "client", "admin" or "peer". `needed` means that this machine must be able to reach it."""
 
     use: str
     address: str
@@ -214,7 +228,7 @@ class ReachabilityFacts:
 
 @dataclass(frozen=True, slots=True)
 class RouteFacts:
-    """The route to a node. `arrived`: its machine has acknowledged a message of `sent_bytes`."""
+    """The route to a node. `arrived` means that the node's machine acknowledged a message of `sent_bytes`."""
 
     host: str
     mtu: int
@@ -224,7 +238,7 @@ class RouteFacts:
 
 @dataclass(frozen=True, slots=True)
 class NodeClock:
-    """The other clock is `ahead_s` ahead of this machine's, give or take `error_s`."""
+    """A node's clock, which is `ahead_s` ahead of this machine's, give or take `error_s`."""
 
     ahead_s: float
     error_s: float
@@ -232,7 +246,7 @@ class NodeClock:
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """The releases in use. `mounts`: the version of each mount that has reported one."""
+    """The KeelFS versions in use: of this command (`own`), of the nodes, and of each mount that has reported its version."""
 
     own: str
     nodes: tuple[tuple[str, str], ...]  # name, version
@@ -249,7 +263,10 @@ class Hints:
 
 @dataclass(frozen=True, slots=True)
 class StoreFacts:
-    """A store's test. `tested`: "write", "read" or "presigned". `foreign`: the message if another volume owns the objects."""
+    """The result of testing a store.
+
+    `tested` is "write", "read" or "presigned". `foreign` is the error message if another volume owns the objects.
+    """
 
     tested: str
     latency_s: float

@@ -1,7 +1,7 @@
 """Runs probes so that none can hang the command.
 
 Each probe has a thread and a time limit. That is not enough: a thread that waits for a FUSE request cannot always be killed,
-and then its process cannot exit. So all threads belong to a child process, for whose end nobody waits.
+and then its process cannot exit. So all threads run in a child process, and the command does not wait for its exit.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ _Result_co = TypeVar("_Result_co", covariant=True)
 
 
 class Probe(Generic[_Result_co]):
-    """One function in a thread of its own. Its exceptions become Unknown here."""
+    """Runs a function in its own thread, with a timeout. Exceptions are converted to Unknown."""
 
     def __init__(self, function: Callable[[], _Result_co | Unknown], limit_s: float) -> None:
         self._result: _Result_co | Unknown = Unknown(f"no answer within {limit_s:g} s", failed=True)
-        self._until_s = time.monotonic() + limit_s
+        self._deadline_s = time.monotonic() + limit_s
         self._done = threading.Event()  # Thread.join can fail when several threads call it at once
         threading.Thread(target=self._run, args=(function,), daemon=True).start()
 
     def result(self) -> _Result_co | Unknown:
-        """Wait until the function has returned or its time is up, and return its result or Unknown."""
-        self._done.wait(max(self._until_s - time.monotonic(), 0))
+        """Wait for the function and return its result, or Unknown if it fails or times out."""
+        self._done.wait(max(self._deadline_s - time.monotonic(), 0))
         return self._result
 
     def _run(self, function: Callable[[], _Result_co | Unknown]) -> None:
@@ -43,7 +43,7 @@ class Probe(Generic[_Result_co]):
             self._result = function()
         except (ClientError, MetaserverError, ReplicationError, OSError) as error:
             self._result = _unknown(error)
-        except Exception as error:  # the other checks are still worth having
+        except Exception as error:  # a bug in one probe must not abort the other checks
             self._result = Unknown(_bug_text(error), failed=True)
         self._done.set()
 
@@ -55,49 +55,53 @@ def _unknown(error: Exception) -> Unknown:
 
 
 def _bug_text(error: Exception) -> str:
-    place = traceback.extract_tb(error.__traceback__)[-1]
-    return f"this is a bug in KeelFS: {type(error).__name__}: {error} ({os.path.basename(place.filename)}:{place.lineno})"
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"this is a bug in KeelFS: {type(error).__name__}: {error} ({os.path.basename(frame.filename)}:{frame.lineno})"
 
 
 class Probes:
-    """The probes of one run. `limit_s`: how long one step of a probe may take."""
+    """The probes of one run. `limit_s` is the timeout for one step of a probe."""
 
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
-        self._noted: dict[tuple[type, str], Callable[[], object]] = {}
+        self._results: dict[tuple[type, str], Callable[[], object]] = {}
 
     def start(self, function: Callable[[], _T | Unknown], steps: int = 1) -> Probe[_T]:
+        """Start a probe with a timeout of `steps` times `limit_s`. Its result is not recorded as an observation."""
         return Probe(function, steps * self.limit_s)
 
     def observe(self, kind: type[_T], subject: object, function: Callable[[], _T | Unknown], steps: int = 1) -> None:
-        """Start a probe whose result is an observation, unless there is one of this kind and subject already."""
-        if (kind, str(subject)) not in self._noted:
-            self._noted[kind, str(subject)] = self.start(function, steps).result
+        """Start a probe and record its result as an observation, unless this kind and subject are already covered."""
+        if (kind, str(subject)) not in self._results:
+            self._results[kind, str(subject)] = self.start(function, steps).result
 
     def note(self, kind: type[_T], subject: object, fact: _T | Unknown) -> None:
         """Add an observation that needs no probe."""
-        self._noted[kind, str(subject)] = lambda: fact
+        self._results[kind, str(subject)] = lambda: fact
 
     def observations(self) -> list[Observation]:
         """Wait for all probes, and return their observations."""
-        return [Observation(kind, subject, result()) for (kind, subject), result in self._noted.items()]
+        return [Observation(kind, subject, result()) for (kind, subject), result in self._results.items()]
 
 
 def in_child(function: Callable[[], Any]) -> Any:
-    """The function's result, which must be JSON. Call this before any thread is started. Raises the function's ClientError."""
-    ours, theirs = os.pipe()
+    """Run `function` in a forked child and return its result, which must be JSON-serializable.
+
+    Call this before any thread is started. A ClientError in the child is raised again here.
+    """
+    read_fd, write_fd = os.pipe()
     if os.fork() == 0:
         try:
-            os.close(ours)
-            nothing = os.open(os.devnull, os.O_RDWR)
-            for stream in (0, 1, 2):  # the reader of a pipe would wait for this process too
-                os.dup2(nothing, stream)
-            with open(theirs, "w") as pipe:
+            os.close(read_fd)
+            devnull = os.open(os.devnull, os.O_RDWR)
+            for stream in (0, 1, 2):  # otherwise a program that reads the command's output would wait for the child too
+                os.dup2(devnull, stream)
+            with open(write_fd, "w") as pipe:
                 pipe.write(json.dumps(_outcome(function)) + "\n")
         finally:
             os._exit(ExitCode.OK)
-    os.close(theirs)
-    with open(ours) as pipe:
+    os.close(write_fd)
+    with open(read_fd) as pipe:
         line = pipe.readline()
     if not line.endswith("\n"):
         raise ClientError("the process that runs the checks was killed; check the memory of this machine")

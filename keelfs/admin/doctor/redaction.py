@@ -1,7 +1,7 @@
-"""Removes secrets from text. The bundle collects only what should contain none; this is the second line of defence.
+"""Removes secrets from text. This is a second line of defense: the bundle only collects data that should contain none.
 
-A secret is recognised by its value, if the environment or the AWS files have it, or else by its form or by the word before it.
-The text is hostile, so every pattern takes linear time.
+A secret is recognized by its value if it appears in the environment or the AWS files, and otherwise by its format or by the
+word before it. The text is untrusted, so every pattern must run in linear time.
 """
 
 from __future__ import annotations
@@ -45,33 +45,33 @@ _BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]{40,}={0,2}")
 
 
 def secrets_in(variables: Iterable[tuple[str, str]]) -> set[str]:
-    """The values of the variables whose names suggest a secret, and the passwords in the others' URLs."""
-    found: set[str] = set()
+    """Return the values of variables whose names suggest a secret, and the passwords of URLs in any variable."""
+    secrets: set[str] = set()
     for name, value in variables:
         if _SECRET_NAME.search(name) and not _NAME_OF_PATH.search(name):
-            found.add(value.strip())
+            secrets.add(value.strip())
         for password in _URL_PASSWORD.findall(value):
-            found |= {password, unquote(password)}
-    return {value for value in found if len(value) >= _SECRET_CHARS_MIN}
+            secrets |= {password, unquote(password)}
+    return {value for value in secrets if len(value) >= _SECRET_CHARS_MIN}
 
 
 class Redactor:
-    """Removes secrets from texts, among them the known values in `secrets`."""
+    """Removes secrets from text: the known values in `secrets`, and anything else that looks like a secret."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
-        forms = {form for one in secrets for form in (one, quote(one, "", errors="replace"), json.dumps(one)[1:-1])}
-        self._known = sorted(forms, key=len, reverse=True)
+        forms = {form for secret in secrets for form in (secret, quote(secret, "", errors="replace"), json.dumps(secret)[1:-1])}
+        self._secrets = sorted(forms, key=len, reverse=True)
 
     def text(self, text: str) -> str:
-        # Patterns first: a known value may be a word that they look for, such as "secret".
+        # Apply the patterns first, because a known secret may be a keyword that they rely on, such as "secret".
         for pattern in _PATTERNS:
             text = pattern.sub(rf"\1{REDACTED}", text)
-        for secret in self._known:
+        for secret in self._secrets:
             text = text.replace(secret, REDACTED)
         return _BASE64.sub(lambda match: REDACTED if _looks_random(match[0]) else match[0], text)
 
     def document(self, value: Any) -> Any:
-        """A copy of a JSON document with every text redacted."""
+        """Return a copy of a JSON document with every string redacted."""
         if isinstance(value, dict):
             return {self.text(key): self.document(item) for key, item in value.items()}
         if isinstance(value, list | tuple):

@@ -1,4 +1,4 @@
-"""What a run examines, according to the command's argument. This accesses no path on a KeelFS mount that it knows of."""
+"""Determines from the command's argument what to examine, without accessing any path on a known KeelFS mount."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from keelfs.config.target import (
 LOCK: Final = Path("state/keelfs.lock")  # in a data directory
 _LOGS: Final = ("server.log", "mount.log", "up.log")
 _ADDRESS_CHARS_MAX: Final = 1024
-_LOOK_S: Final = 5.0  # at the directory of a server that the argument does not name
+_DISCOVERY_TIMEOUT_S: Final = 5.0  # for reading the data directory of a server that was discovered, not named
 
 
 class DataDirectory(NamedTuple):
@@ -45,8 +45,11 @@ class DataDirectory(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Remote:
-    """A cluster, and the credentials for it. `url`: of a volume, if the argument leads to one. `cluster_id`: if it is known.
-    `read_only`: the argument is a read-only mount. `lacks_credentials`: it is a mount whose credentials this command lacks."""
+    """A cluster, and the credentials for it.
+
+    `url` is set if the command's argument resolves to a volume, and `cluster_id` if the ID is known. `read_only` means that the
+    argument is a read-only mount, and `lacks_credentials` that it is a mount whose credentials this command does not have.
+    """
 
     clients: tuple[Address, ...]
     admins: tuple[str, ...]
@@ -61,7 +64,7 @@ class Remote:
 
 @dataclass(frozen=True, slots=True)
 class DoctorScope:
-    """What the doctor examines. `logs`: the files that may exist besides those of the mounts."""
+    """What the doctor examines. `logs` lists possible log files besides those of the mounts."""
 
     mounts: tuple[MountTableEntry, ...] = ()
     directories: tuple[DataDirectory, ...] = ()
@@ -85,17 +88,17 @@ def scope_of(target: str, admin_at: str) -> DoctorScope:
     mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
     if mount is not None:
         remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
-        places = _servers_of(remote)
+        data_dirs = _servers_of(remote)
         remote = replace(remote, read_only=mount.read_only, lacks_credentials=_lacks_credentials(mount, remote))
-        return _scope([mount], places, remote)
-    places, remote = _by_directory(Path(os.path.abspath(target)))
+        return _scope([mount], data_dirs, remote)
+    data_dirs, remote = _by_directory(Path(os.path.abspath(target)))
     remote = replace(remote, admins=tuple(admin_at.split(","))) if admin_at else remote
-    return _scope([one for one in keelfs_mounts() if _is_of(one, remote)], places, remote)
+    return _scope([entry for entry in keelfs_mounts() if _is_mount_of(entry, remote)], data_dirs, remote)
 
 
-def _scope(mounts: Sequence[MountTableEntry], places: Sequence[Path], remote: Remote | None) -> DoctorScope:
-    logs = tuple(log for data in places for log in _logs_of(data))
-    return DoctorScope(tuple(mounts), tuple(map(_data_directory, places)), remote, logs)
+def _scope(mounts: Sequence[MountTableEntry], data_dirs: Sequence[Path], remote: Remote | None) -> DoctorScope:
+    logs = tuple(log for data in data_dirs for log in _logs_of(data))
+    return DoctorScope(tuple(mounts), tuple(map(_data_directory, data_dirs)), remote, logs)
 
 
 def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
@@ -110,31 +113,35 @@ def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
 def _lacks_credentials(mount: MountTableEntry, remote: Remote) -> bool:
     if remote.tls is not None:
         return remote.tls.cert is None and remote.token is None
-    return not remote.insecure and (mount.user != os.geteuid() or not all(one.is_loopback for one in remote.clients))
+    return not remote.insecure and (mount.user != os.geteuid() or not all(address.is_loopback for address in remote.clients))
 
 
 def _by_directory(directory: Path) -> tuple[list[Path], Remote]:
-    """The data directories in it, and their cluster."""
+    """Return the data directories in `directory`, and the cluster that they belong to."""
     if (plan := local_plan.load(directory)) is not None and not plan.single:
         clients = tuple(parse_address(node.listen) for node in plan.nodes)
         remote = Remote(clients, tuple(plan.admin_addresses), plan.client_tls, insecure=False)
-        places = [plan.data(node) for node in plan.nodes]
+        data_dirs = [plan.data(node) for node in plan.nodes]
     else:
-        places = [place for place in (directory / META, directory) if (place / "identity.json").exists()][:1]
-        if not places:
+        data_dirs = [path for path in (directory / META, directory) if (path / "identity.json").exists()][:1]
+        if not data_dirs:
             raise ClientError(
                 f"{directory} is neither on a KeelFS mount nor the directory of a server or of 'keelfs up'. "
                 "Name one of these or a keel:// URL, or nothing to check this machine",
                 exit_code=ExitCode.USAGE,
             )
-        remote = _of_node(places[0])
-    return places, remote
+        remote = _remote_of_node(data_dirs[0])
+    return data_dirs, remote
 
 
-def _of_node(data: Path) -> Remote:
-    """The way to reach a data directory's node. Without a client certificate, use the node's: nodes are administrators."""
-    site, node = settings(), node_settings.read(data)
-    client = parse_address(node.told_client if node is not None else _listen(data) or site.listen.split(",")[0])
+def _remote_of_node(data: Path) -> Remote:
+    """Return the addresses and credentials with which to reach a data directory's node.
+
+    Without a client certificate, the node's own certificate is used, because nodes have the admin role.
+    """
+    site = settings()
+    node = node_settings.read(data)
+    client = parse_address(node.told_client if node is not None else _listen_address(data) or site.listen.split(",")[0])
     tls = site.tls_files([client])
     if node is not None and node.tls_ca and (tls is None or tls.cert is None):
         tls = ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key)
@@ -143,14 +150,17 @@ def _of_node(data: Path) -> Remote:
     return Remote((client,), (admin,), tls, insecure, cluster_id=node_directory.cluster_id(data))
 
 
-def _listen(data: Path) -> str:
-    """The address of a single server, which keeps no settings: from the note of `keelfs up`, or else its command line."""
+def _listen_address(data: Path) -> str:
+    """Return the address of a single server, or "" if it is unknown.
+
+    Such a server stores no settings, so this reads the address file of `keelfs up`, or else the server's command line.
+    """
     with contextlib.suppress(OSError, ValueError, IndexError):
         if data.name == META and (data.parent / "address").exists():
             with open(data.parent / "address") as file:
                 return file.read(_ADDRESS_CHARS_MAX).strip()
-        words = Path(f"/proc/{processes.holder(data / LOCK)}/cmdline").read_text().replace("=", "\0").split("\0")
-        return words[words.index("--listen") + 1].replace("0.0.0.0", "127.0.0.1")
+        argv = Path(f"/proc/{processes.holder(data / LOCK)}/cmdline").read_text().replace("=", "\0").split("\0")
+        return argv[argv.index("--listen") + 1].replace("0.0.0.0", "127.0.0.1")
     return ""
 
 
@@ -161,12 +171,12 @@ def _data_directory(data: Path) -> DataDirectory:
 
 
 def _logs_of(data: Path) -> list[Path]:
-    """The possible logs of a data directory. `keelfs up` keeps them beside it."""
-    is_below = any(os.path.exists(data.parent / name) for name in ("address", local_plan.FILE_NAME))
-    return [data / "server.log", *(data.parent / name for name in (f"{data.name}.log", *_LOGS) if is_below)]
+    """Return the possible log files of a data directory. `keelfs up` keeps them in the parent directory."""
+    is_from_up = any(os.path.exists(data.parent / name) for name in ("address", local_plan.FILE_NAME))
+    return [data / "server.log", *(data.parent / name for name in (f"{data.name}.log", *_LOGS) if is_from_up)]
 
 
-def _is_of(mount: MountTableEntry, remote: Remote) -> bool:
+def _is_mount_of(mount: MountTableEntry, remote: Remote) -> bool:
     try:
         return not set(VolumeUrl.parse(mount.source).addresses).isdisjoint(remote.clients)
     except ClientError:
@@ -174,21 +184,27 @@ def _is_of(mount: MountTableEntry, remote: Remote) -> bool:
 
 
 def _servers_of(remote: Remote) -> list[Path]:
-    """The data directories of a cluster's local servers. Any user can fake one, so reading it may fail or hang."""
-    nodes = {data: Probe(partial(_of_node, data), _LOOK_S) for data in _running_servers()}
-    return [
-        data for data, node in nodes.items() if isinstance(one := node.result(), Remote) and one.clients[0] in remote.clients
-    ]
+    """Return the data directories of a cluster's servers on this machine.
+
+    Any user can fake a data directory, so reading it may fail or hang, and is done in a probe.
+    """
+    nodes = {data: Probe(partial(_remote_of_node, data), _DISCOVERY_TIMEOUT_S) for data in _running_servers()}
+    data_dirs = []
+    for data, probe in nodes.items():
+        node = probe.result()
+        if isinstance(node, Remote) and node.clients[0] in remote.clients:
+            data_dirs.append(data)
+    return data_dirs
 
 
 def _running_servers() -> list[Path]:
     """The data directories whose lock is held by a process that this user may inspect."""
     locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
-    found = set()
+    data_dirs = set()
     for pid in {fields[4] for fields in locks if fields[1] == "FLOCK"}:
         with contextlib.suppress(OSError):
             for descriptor in Path("/proc", pid, "fd").iterdir():
                 with contextlib.suppress(OSError):
                     if (path := descriptor.readlink()).match(str(LOCK)):
-                        found.add(path.parent.parent)
-    return sorted(data for data in found if os.path.exists(data / LOCK))  # a container has its own paths
+                        data_dirs.add(path.parent.parent)
+    return sorted(data for data in data_dirs if os.path.exists(data / LOCK))  # a container's paths may not exist here

@@ -1,4 +1,4 @@
-"""What a rule says about a fact."""
+"""The result of applying a rule to a fact."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ class Status(enum.StrEnum):
 
 
 class Verdict(NamedTuple):
-    """A rule's result. `advice`: what to change. `down`: no writes are accepted. `silent`: the node that is the problem."""
+    """A rule's result.
+
+    `advice` says what to change. `down` means that the cluster accepts no writes. `silent` names the unresponsive node that
+    causes the problem.
+    """
 
     status: Status
     text: str
@@ -31,8 +35,8 @@ def ok(text: str) -> Verdict:
     return Verdict(Status.OK, text)
 
 
-def skipped(why: str) -> Verdict:
-    return Verdict(Status.SKIPPED, why)
+def skipped(reason: str) -> Verdict:
+    return Verdict(Status.SKIPPED, reason)
 
 
 def warning(text: str, advice: str) -> Verdict:

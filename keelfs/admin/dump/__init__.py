@@ -1,1 +1,1 @@
-"""Dumps: a volume's metadata as a file, and a new volume from such a file."""
+"""Dumps: exporting a volume's metadata to a file, and creating a new volume from such a file."""

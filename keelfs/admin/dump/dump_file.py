@@ -1,6 +1,7 @@
-"""Dump files on the client: received under a temporary name and verified, read again, described.
+"""Writes, reads and describes dump files on the client.
 
-A file with the final name is complete, durable and intact. Only its owner can read it: it contains every name and small file.
+A dump is received under a temporary name and verified, so a file with the final name is complete, durable and intact. Only its
+owner can read it, because it contains every file name and the data of small files.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ def write(pieces: Iterable[bytes], target: Path, *, replace: bool, advance: Call
             file.write(piece)
             advance(len(piece), 0)
         file.flush()
-        with open(file.name, "rb") as written:
-            for _ in checked(written, file.name):
+        with open(file.name, "rb") as reread_file:
+            for _ in checked(reread_file, file.name):
                 pass
 
 
@@ -50,13 +51,13 @@ def opened(name: str) -> Iterator[BinaryIO]:
         yield sys.stdin.buffer
         return
     with failing_as(f"cannot read {name}"):
-        file = open(name, "rb")  # noqa: SIM115  # closed below; what fails inside is not about opening it
+        file = open(name, "rb")  # noqa: SIM115  # closed below; the caller's errors must not be reported as open errors
     with file:
         yield file
 
 
 def checked(file: BinaryIO, name: str, advance: Callable[[int], None] = lambda size: None) -> Iterator[Frame]:
-    """The frames of a dump, verified. Raises ClientError."""
+    """Yield the frames of a dump, verifying each. `advance` is called with the size of each read. Raises ClientError."""
 
     def read(count: int) -> bytes:
         data = file.read(count)
@@ -73,14 +74,16 @@ def checked(file: BinaryIO, name: str, advance: Callable[[int], None] = lambda s
 
 def describe(name: str, *, verify: bool, advance: Callable[[int], None] = lambda size: None) -> dict[str, Any]:
     """Describe a dump as JSON (schema in docs/operations/dumps.md).
-    Verifies every checksum; `verify` also loads the dump as a test.
-    Raises ClientError."""
-    header, end, size, batches = Header(), End(), 0, 0
 
-    def count(more: int) -> None:
+    Checksums are always verified. With `verify`, the dump is also loaded into a temporary state. Raises ClientError.
+    """
+    header, end = Header(), End()
+    size = batches = 0
+
+    def count(read_bytes: int) -> None:
         nonlocal size
-        size += more
-        advance(more)
+        size += read_bytes
+        advance(read_bytes)
 
     with opened(name) as file, _trial(verify) as trial:
         for frame in checked(file, name, count):
@@ -114,8 +117,8 @@ def describe(name: str, *, verify: bool, advance: Callable[[int], None] = lambda
     }
 
 
-def _trial(wanted: bool) -> contextlib.AbstractContextManager[TrialLoad | None]:
-    if not wanted:
+def _trial(enabled: bool) -> contextlib.AbstractContextManager[TrialLoad | None]:
+    if not enabled:
         return contextlib.nullcontext()
     from keelfs.admin.dump.trial_load import TrialLoad  # imports the state machine, which only this needs
 

@@ -23,7 +23,7 @@ from keelfs.protos.dump_frames import Frame
 from keelfs.protos.dump_pb2 import End
 
 #: Number of changed keys in memory before a checkpoint.
-_KEYS: Final = 100_000
+_CHECKPOINT_KEYS: Final = 100_000
 _DIR: Final = 4
 
 
@@ -31,17 +31,17 @@ class TrialLoad:
     """Loads the frames of a dump, in order, into a temporary state."""
 
     def __init__(self) -> None:
-        self._place = tempfile.TemporaryDirectory(prefix="keelfs-verify-")
-        self._store = LayeredStore.open(Path(self._place.name))
+        self._directory = tempfile.TemporaryDirectory(prefix="keelfs-verify-")
+        self._store = LayeredStore.open(Path(self._directory.name))
         self._volume = self._batches = 0
-        self._found = Counter[str]()
+        self._counts = Counter[str]()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._store.close()
-        self._place.cleanup()
+        self._directory.cleanup()
 
     def take(self, frame: Frame) -> None:
         """Load the next frame. Raises ValueError or DecodeError if a cluster would refuse it."""
@@ -61,21 +61,21 @@ class TrialLoad:
     def _count(self, nodes: tuple[LoadedNode, ...]) -> None:
         for node in nodes:
             if not node.more:
-                self._found["names"] += 1
+                self._counts["names"] += 1
                 if not node.link:
-                    self._found["directories" if node.mode >> 12 == _DIR else "files"] += 1
+                    self._counts["directories" if node.mode >> 12 == _DIR else "files"] += 1
 
     def _finish(self, end: End) -> None:
         self._apply(ops.FinishLoad(self._volume, self._batches, end.nodes))
-        told = {"names": end.names + 1, "directories": end.directories, "files": end.files}  # the root has no name
-        if self._found != Counter(told):
-            raise ValueError(f"it has {dict(self._found)} instead of {told}")
+        expected = {"names": end.names + 1, "directories": end.directories, "files": end.files}  # the root has no name
+        if self._counts != Counter(expected):
+            raise ValueError(f"it has {dict(self._counts)} instead of {expected}")
 
     def _apply(self, op: ops.Op) -> ops.Result:
         index = self._store.index_applied + 1
         result = machine.apply(self._store, ops.Entry(index, 0, (ops.Item(0, 0, 0, op),)))[0]
         self._store.mark_applied(index)
-        if self._store.hot_keys > _KEYS:
+        if self._store.hot_keys > _CHECKPOINT_KEYS:
             self._store.checkpoint()
         if result.errno:
             raise ValueError(str(FsError(result.errno, result.detail)))

@@ -1,8 +1,8 @@
 """Creates a volume from a dump: sends the frames unchanged to the cluster, in order.
 
-The objects stay where they are. Unless the dump's volume is gone and the new one adopts its objects, a note beside them
-says that two volumes need them (keelfs/objects/sharing.py). The note is written before any client can read the new volume.
-Such a copy must change nothing outside itself, so its junctions become empty directories.
+The objects stay where they are. Unless the dumped volume is gone and the new volume adopts its objects, a sharing note beside
+them records that two volumes need them (keelfs/objects/sharing.py). The note is written before any client can read the new
+volume. Such a copy must not change anything outside itself, so its junctions become empty directories.
 """
 
 from __future__ import annotations
@@ -28,41 +28,45 @@ from keelfs.protos import admin_pb2, dump_frames
 from keelfs.protos.dump_frames import Frame
 from keelfs.protos.dump_pb2 import Batch, End, Header
 
-PATIENCE_S: Final = 60.0
+RETRY_TIMEOUT_S: Final = 60.0
 
 
 class Loaded(NamedTuple):
     volume: admin_pb2.Volume
     nodes: int
     skipped: int  # batches loaded by an earlier attempt
-    detached: list[str]  # the volumes to which it had junctions
+    detached: list[str]  # the target volumes of the junctions that were removed
     warnings: list[str]
 
 
 def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *, adopt: bool, force: bool = False) -> Loaded:
-    """Create the volume. Raises ClientError; repeating the call continues where it stopped. `force`: adopt the objects even
-    from a cluster that may still exist."""
-    batch, detached = 0, list[str]()
-    begun: admin_pb2.LoadProgress | None = None
+    """Create the volume `name` from the frames of a dump.
+
+    With `force`, the objects are adopted even from a cluster that may still exist. Raises ClientError; calling again resumes
+    the load.
+    """
+    batch = 0
+    detached: list[str] = []
+    progress: admin_pb2.LoadProgress | None = None
     for frame in frames:
-        if begun is None:
-            begun = _begin(client, frame, name, store, adopt, force)
+        if progress is None:
+            progress = _begin(client, frame, name, store, adopt, force)
             client = client.of_volume(name)
             warnings = _warnings(Header.FromString(frame.message))
         elif frame.kind == dump_frames.BATCH:
             message = frame.message if adopt else _without_junctions(frame.message, detached)
-            if batch >= begun.batches:
-                patiently(functools.partial(client.load_nodes, begun.volume_id, batch, message), PATIENCE_S)
+            if batch >= progress.batches:
+                patiently(functools.partial(client.load_nodes, progress.volume_id, batch, message), RETRY_TIMEOUT_S)
             batch += 1
         else:
             end = End.FromString(frame.message)
-            finish = functools.partial(client.finish_load, begun.volume_id, batch, end.nodes)
-            return Loaded(patiently(finish, PATIENCE_S), end.nodes, begun.batches, detached, warnings)
+            finish = functools.partial(client.finish_load, progress.volume_id, batch, end.nodes)
+            return Loaded(patiently(finish, RETRY_TIMEOUT_S), end.nodes, progress.batches, detached, warnings)
     raise ClientError("the dump has no end")  # the source of the frames reports this first
 
 
 def _warnings(header: Header) -> list[str]:
-    """What the new volume may lack."""
+    """Return warnings about data that the new volume may lack."""
     warnings = [*header.warnings]
     if previous := VolumeSettings.parse(header.settings_json).previous_store:
         warnings.append(
@@ -73,7 +77,7 @@ def _warnings(header: Header) -> list[str]:
 
 
 def _without_junctions(message: bytes, targets: list[str]) -> bytes:
-    """A batch in which each junction is a plain directory. Adds the names of their volumes to `targets`."""
+    """Return the batch with each junction turned into a plain directory. Appends the junctions' volume names to `targets`."""
     if junctions.TARGET not in message:
         return message
     try:
@@ -83,9 +87,9 @@ def _without_junctions(message: bytes, targets: list[str]) -> bytes:
     for node in batch.nodes:
         if node.flags & JUNCTION:
             node.flags &= ~junctions.FLAGS
-            for one in [one for one in node.xattrs if one.name == junctions.TARGET]:
-                targets.append(junctions.decode_target(one.value))
-                node.xattrs.remove(one)
+            for xattr in [xattr for xattr in node.xattrs if xattr.name == junctions.TARGET]:
+                targets.append(junctions.decode_target(xattr.value))
+                node.xattrs.remove(xattr)
     return batch.SerializeToString()
 
 
@@ -95,17 +99,17 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
     except DecodeError as error:
         raise ClientError("the header of the dump has an unknown format") from error
     url = store or VolumeSettings.parse(header.settings_json).store_url
-    with store_errors("the object store of the volume does not work"), closing(open_store(url)) as opened:
-        opened.probe()  # before anything is created
+    with store_errors("the object store of the volume does not work"), closing(open_store(url)) as object_store:
+        object_store.probe()  # fail before anything is created
         if adopt:
-            owned = {one.prefix for one in header.origins if not one.borrowed}
+            owned = {origin.prefix for origin in header.origins if not origin.borrowed}
             effort = store_owner.Effort.FORCED if force else store_owner.Effort.ASKED
-            store_owner.require_unused(client, opened, owned, name, effort)
-        begun = patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt), PATIENCE_S)
-        settings = VolumeSettings.parse(begun.settings_json)
+            store_owner.require_unused(client, object_store, owned, name, effort)
+        progress = patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt), RETRY_TIMEOUT_S)
+        settings = VolumeSettings.parse(progress.settings_json)
         for origin in settings.origins.values():
             if not origin.owned:
-                sharing.declare(opened, origin.prefix, settings.uuid, origin.last)
-        # `require_unused` has checked the objects.
-        store_owner.take_ownership(client, client.volume(name), opened, store_owner.Effort.FORCED)
-    return begun
+                sharing.declare(object_store, origin.prefix, settings.uuid, origin.last)
+        # Forcing is safe, because `require_unused` has checked any adopted objects.
+        store_owner.take_ownership(client, client.volume(name), object_store, store_owner.Effort.FORCED)
+    return progress

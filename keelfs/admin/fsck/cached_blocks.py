@@ -27,13 +27,13 @@ def directory(cache: Path, settings: VolumeSettings, volume_id: int) -> Path:
 
 
 def check(directory: Path, names: ObjectNames, remove: bool, findings: Findings) -> None:
-    """Read every block; `remove` the damaged ones."""
-    for folder, _, found in os.walk(directory):
-        for name in sorted(found):
+    """Verify every cached block. With `remove`, delete the damaged blocks."""
+    for folder, _, file_names in os.walk(directory):
+        for name in sorted(file_names):
             path = Path(folder) / name
             key = str(path.relative_to(directory))
             if _is_intact(directory, names, key) or not path.exists():
-                continue  # one that is gone was evicted meanwhile
+                continue  # a missing file was evicted during the check
             findings.add("O4", f"the cached block {path} is damaged")
             findings.planned += 1
             if remove:
@@ -44,23 +44,26 @@ def check(directory: Path, names: ObjectNames, remove: bool, findings: Findings)
 
 
 def _is_intact(directory: Path, names: ObjectNames, name: str) -> bool:
-    """Whether a cached file is intact. True also for one that is not a block."""
+    """Return whether a cached file is intact. Files that are not blocks count as intact."""
     key = name.removesuffix(UNVERIFIED)
     if (size := payload_bytes(key)) is None:
         return True
     if key == name:
-        return whole(directory, names, key) is not None
+        return intact_copy(directory, names, key) is not None
     try:
-        data, length = memoryview((directory / name).read_bytes()), block.hashes_bytes(size)
+        data = memoryview((directory / name).read_bytes())
+        length = block.hashes_bytes(size)
         block.check(data[:-length], names.block(key))
         return block.prove(data[:-length], names.block(key)).hashes == data[-length:]
     except (OSError, block.BlockCorrupt):
         return False
 
 
-def whole(directory: Path, names: ObjectNames, key: str) -> bytes | None:
-    """An intact copy of the object from the cache, if there is one. What a cache group keeps does not count: it may be
-    forged."""
+def intact_copy(directory: Path, names: ObjectNames, key: str) -> bytes | None:
+    """Return an intact copy of the object from the cache, or None.
+
+    Blocks that are kept for a cache group are ignored, because they may be forged.
+    """
     try:
         data = (directory / key).read_bytes()
         block.check(data, names.block(key))

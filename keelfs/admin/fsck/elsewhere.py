@@ -1,7 +1,7 @@
-"""The second store of a volume, where mounts look for objects that the first one lacks: the store of a mirror's source, or the
-earlier store of a promoted mirror's volumes.
+"""A volume's second store, where mounts look for objects that its first store lacks.
 
-It is read only when an object is missing or damaged in the first one, because it may be unavailable.
+This is the store of a mirror's source, or the previous store of a promoted mirror's volumes. It may be unavailable, so it is
+read only when an object is missing or damaged in the first store.
 """
 
 from __future__ import annotations
@@ -20,13 +20,17 @@ from keelfs.objects.tiered_store import holds
 T = TypeVar("T")
 
 
-class Elsewhere:
-    """A volume's second store. `url`: empty if none. `trouble`: why it is unreadable. `found` counts objects only it has."""
+class SecondStore:
+    """A volume's second store.
+
+    `url` is empty if there is none. `trouble` is the error that made it unreadable. `found` counts the objects that only this
+    store has.
+    """
 
     def __init__(self, url: str, table: SliceTable) -> None:
         self.url = url
         self._table = table
-        self._opened: ObjectStore | None = None
+        self._store: ObjectStore | None = None
         self._lock = threading.Lock()
         self._inventories: dict[str, Inventory] = {}
         self.trouble = ""
@@ -34,34 +38,37 @@ class Elsewhere:
 
     def has(self, fault: objects.Fault) -> bool:
         """Whether the store's listing contains an object that is missing or damaged in the first store."""
-        return self._count(self._ask(lambda store: self._holds(store, fault), False))
+        return self._count(self._query(lambda store: self._holds(store, fault), False))
 
     def why_bad(self, first: ObjectStore, verify: objects.Verify, key: str, digest: bytes) -> str:
-        """What is wrong with an object in the first store; "" if either store has it intact. Raises ObjectStoreError if the
-        first store does not answer."""
+        """Describe what is wrong with an object in the first store, or return "" if either store has it intact.
+
+        Raises ObjectStoreError if the first store does not respond.
+        """
         names = self._table.names
-        why = objects.why_bad(first, names, key, verify, digest)
-        if why in ("", objects.ARCHIVED, objects.OTHER_DIGEST):  # with another digest, mounts never ask the second store
-            return why
-        there = self._ask(lambda store: objects.why_bad(store, names, key, verify, digest), why)
-        return there if self._count(not there) or there == objects.ARCHIVED else why
+        defect = objects.why_bad(first, names, key, verify, digest)
+        # After a digest mismatch, mounts never try the second store.
+        if defect in ("", objects.ARCHIVED, objects.OTHER_DIGEST):
+            return defect
+        second_defect = self._query(lambda store: objects.why_bad(store, names, key, verify, digest), defect)
+        return second_defect if self._count(not second_defect) or second_defect == objects.ARCHIVED else defect
 
-    def _count(self, has: bool) -> bool:
+    def _count(self, is_present: bool) -> bool:
         with self._lock:  # objects are read by several threads
-            self.found += has
-        return has
+            self.found += is_present
+        return is_present
 
-    def _ask(self, question: Callable[[ObjectStore], T], otherwise: T) -> T:
+    def _query(self, query: Callable[[ObjectStore], T], default: T) -> T:
         if not self.url or self.trouble:
-            return otherwise
+            return default
         try:
             with self._lock:
-                if self._opened is None:
-                    self._opened = open_store(self.url, create=False)
-            return question(self._opened)
+                if self._store is None:
+                    self._store = open_store(self.url, create=False)
+            return query(self._store)
         except (ObjectStoreError, ValueError) as error:
             self.trouble = str(error)
-            return otherwise
+            return default
 
     def _holds(self, store: ObjectStore, fault: objects.Fault) -> bool:
         table = self._table
@@ -74,5 +81,5 @@ class Elsewhere:
         return self._inventories[origin.prefix].has(number, table.size[fault.row]) or holds(store, fault.key, fault.payload)
 
     def close(self) -> None:
-        if self._opened is not None:
-            self._opened.close()
+        if self._store is not None:
+            self._store.close()

@@ -1,8 +1,7 @@
-"""The findings of a check and the results of repairs: for people, as JSON, and as an exit code.
+"""The findings of a check and the results of repairs: as text, as JSON, and as an exit code.
 
-Metadata findings are numbered as in docs/internals/invariants.md (I1, ...), objects as in docs/reference/fsck.md (O1, ...).
-Exit codes are those of
-fsck(8).
+Metadata findings are numbered as in docs/internals/invariants.md (I1, ...), and object findings as in docs/reference/fsck.md
+(O1, ...). The exit codes are those of fsck(8).
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Any, Final
 
 from keelfs.base.exit_codes import FsckExitCode
 
-#: This many findings of each number are kept in full; the rest is counted.
+#: The maximum number of findings that are kept in full for each rule. Further findings are only counted.
 SHOWN_MAX: Final = 1000
 
 
@@ -22,29 +21,29 @@ SHOWN_MAX: Final = 1000
 class Finding:
     number: str
     text: str
-    paths: tuple[str, ...] = ()  # of the files that it concerns
+    paths: tuple[str, ...] = ()  # the affected files
 
 
 @dataclass(slots=True)
 class Findings:
     """The findings and results of one run."""
 
-    index: int = 0  # of the state that was checked
+    index: int = 0  # the log index of the checked state
     inodes: int = 0
     objects: int = 0
     object_bytes: int = 0
     read_bytes: int = 0
-    strays: int = 0  # objects that no slice names
+    strays: int = 0  # objects that no slice refers to
     archived: int = 0  # objects in archive classes
     unread: int = 0  # objects that --deep could not read, because they are archived
     found: list[Finding] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
-    left: Counter[str] = field(default_factory=Counter)  # what a repair leaves, by number
+    left: Counter[str] = field(default_factory=Counter)  # unrepaired findings, by rule number
     planned: int = 0  # keys that a repair would change
-    repaired: int = 0  # things that were changed
+    repaired: int = 0  # repaired keys, objects and cached blocks
     losses: list[str] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
-    trouble: list[str] = field(default_factory=list)  # why something was not checked
+    trouble: list[str] = field(default_factory=list)  # errors that prevented a part of the check
 
     def add(self, number: str, text: str, paths: Iterable[str] = ()) -> None:
         self.counts[number] += 1
@@ -52,8 +51,8 @@ class Findings:
             self.found.append(Finding(number, text, tuple(paths)))
 
     def extend(self, other: Findings) -> None:
-        """Add the findings of another Raft group. `index` stays that of the first."""
-        for name in {one.name for one in fields(self)} - {"index"}:
+        """Add the findings of another Raft group. `index` keeps the first group's value."""
+        for name in {spec.name for spec in fields(self)} - {"index"}:
             setattr(self, name, getattr(self, name) + getattr(other, name))
 
     @property
@@ -78,7 +77,9 @@ class Findings:
             "unread": self.unread,
             "clean": not self.counts and not self.trouble,
             "counts": dict(sorted(self.counts.items())),
-            "findings": [{"number": one.number, "text": one.text, "paths": list(one.paths)} for one in self.found],
+            "findings": [
+                {"number": finding.number, "text": finding.text, "paths": list(finding.paths)} for finding in self.found
+            ],
             "repair": {
                 "planned": self.planned,
                 "repaired": self.repaired,

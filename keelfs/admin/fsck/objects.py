@@ -4,8 +4,8 @@ Rules
  - The state is older than the listing, and an object is stored before its slice is committed. So every object that the state
    refers to must be listed, unless it was deleted since. A missing or damaged object is reported only if a file still needs it
    afterwards.
- - A store error is not a finding: it is reported as trouble, and nothing is concluded from it.
- - An archived object is no finding either. It is counted, and never restored.
+ - A store error is not a finding: it is reported in `Findings.trouble`, and nothing is concluded from it.
+ - An archived object is not a finding either. It is counted, and never restored.
  - Nothing is deleted here. Objects that no slice refers to are counted and left to `keelfs gc`.
 """
 
@@ -42,15 +42,18 @@ class Fault(NamedTuple):
     text: str
 
 
-def listed(store: ObjectStore, table: SliceTable, findings: Findings, advance: Callable[[int, int], None]) -> Iterator[Fault]:
-    """Compare the store's listing with the table. `advance` is called with bytes. Raises ObjectStoreError."""
-    total, shown = sum(table.size), findings.object_bytes
-    places = table.names.prefixes()
-    listing = ((origin, info) for origin, prefix in places for info in store.list(f"{prefix}/chunks/"))
+def check_listing(
+    store: ObjectStore, table: SliceTable, findings: Findings, advance: Callable[[int, int], None]
+) -> Iterator[Fault]:
+    """Compare the store's listing with the table, and yield the faults. `advance` counts bytes. Raises ObjectStoreError."""
+    total = sum(table.size)
+    reported_bytes = findings.object_bytes
+    prefixes = table.names.prefixes()
+    listing = ((origin, info) for origin, prefix in prefixes for info in store.list(f"{prefix}/chunks/"))
     for count, (origin, info) in enumerate(listing, 1):
         if not count % 1024:
-            advance(findings.object_bytes - shown, total)
-            shown = findings.object_bytes
+            advance(findings.object_bytes - reported_bytes, total)
+            reported_bytes = findings.object_bytes
         match = _NAME.fullmatch(info.key)
         number, index, size = map(int, match.groups()) if match is not None else (0, 0, 0)
         number |= origin << ORIGIN_SHIFT
@@ -69,10 +72,10 @@ def listed(store: ObjectStore, table: SliceTable, findings: Findings, advance: C
                 f"object {info.key} has {info.size} bytes, not {block.object_bytes(size)} (before compression and encryption)"
             )
             yield Fault("O2", info.key, size, row, text)
-    for row, seen in enumerate(table.seen):
-        if seen < table.blocks(row):
+    for row, listed_blocks in enumerate(table.seen):
+        if listed_blocks < table.blocks(row):
             for key, size in table.objects(row):
-                if seen == 0 or not _exists(store, key):
+                if listed_blocks == 0 or not _exists(store, key):
                     yield Fault("O1", key, size, row, f"object {key} is missing")
 
 
@@ -84,11 +87,11 @@ def _exists(store: ObjectStore, key: str) -> bool:
     return True
 
 
-class _Reading(NamedTuple):
+class _PendingRead(NamedTuple):
     key: str
     payload: int
     row: int
-    why: Future[str]
+    defect: Future[str]
 
 
 def read(
@@ -96,65 +99,72 @@ def read(
     table: SliceTable,
     rows: Iterable[int],
     digests_of: Callable[[int], bytes],
-    known: set[str],
+    bad_keys: set[str],
     advance: Callable[[int], None],
     findings: Findings,
 ) -> Iterator[Fault]:
-    """Read the objects of these rows except the `known` bad ones, several at a time, and verify checksums and digests.
-    `why_bad`: as the function below, for the volume's stores. `digests_of`: those of a slice, or none. `advance` is called
-    with bytes. Raises ObjectStoreError."""
+    """Read the objects of these rows in parallel, except `bad_keys`, and verify their checksums and digests.
+
+    `why_bad` checks one object in the volume's stores, like the function of that name below. `digests_of` returns a slice's
+    block digests, which may be empty. `advance` counts bytes. Raises ObjectStoreError.
+    """
     with ThreadPoolExecutor(THREADS, "fsck") as pool:
-        waiting: deque[_Reading] = deque()
+        waiting: deque[_PendingRead] = deque()
         try:
             for row in rows:
                 digests = digests_of(table.number[row])
                 for index, (key, size) in enumerate(table.objects(row)):
-                    if key in known:
+                    if key in bad_keys:
                         continue
                     digest = digests[index * block.DIGEST_BYTES : (index + 1) * block.DIGEST_BYTES]
-                    waiting.append(_Reading(key, size, row, pool.submit(why_bad, key, digest)))
+                    waiting.append(_PendingRead(key, size, row, pool.submit(why_bad, key, digest)))
                     if len(waiting) >= 2 * THREADS:
-                        yield from _settled(waiting.popleft(), findings, advance)
+                        yield from _finish_read(waiting.popleft(), findings, advance)
             while waiting:
-                yield from _settled(waiting.popleft(), findings, advance)
+                yield from _finish_read(waiting.popleft(), findings, advance)
         finally:
             pool.shutdown(wait=True, cancel_futures=True)
 
 
-def _settled(one: _Reading, findings: Findings, advance: Callable[[int], None]) -> Iterator[Fault]:
-    key, size, row, future = one
-    why = future.result()
+def _finish_read(pending: _PendingRead, findings: Findings, advance: Callable[[int], None]) -> Iterator[Fault]:
+    key, size, row, future = pending
+    defect = future.result()
     advance(size)
-    if why == ARCHIVED:
+    if defect == ARCHIVED:
         findings.unread += 1
         return
     findings.read_bytes += block.object_bytes(size)
-    if why:
-        number = {_GONE: "O1", OTHER_DIGEST: "O6"}.get(why, "O3")
-        yield Fault(number, key, size, row, f"object {key} {why}")
+    if defect:
+        number = {_MISSING: "O1", OTHER_DIGEST: "O6"}.get(defect, "O3")
+        yield Fault(number, key, size, row, f"object {key} {defect}")
 
 
-_GONE: Final = "is missing"
+_MISSING: Final = "is missing"
 ARCHIVED: Final = "is archived"
 OTHER_DIGEST: Final = "matches its checksums, but not the digest that its writer committed"
 
 
 def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = reference.check, digest: bytes = b"") -> str:
-    """What is wrong with an object; "" if it is intact, ARCHIVED if that is not known. Damaged bytes are read again, because
-    the transfer may have damaged them. `digest`: empty if the block has none."""
-    why, block_id = "", names.block(key)
+    """Describe what is wrong with an object. Returns "" if it is intact, and ARCHIVED if it is archived and cannot be read.
+
+    A damaged object is read a second time, because the damage may have happened in transit. `digest` is empty if the block has
+    none.
+    """
+    defect = ""
+    block_id = names.block(key)
     for _ in range(2):
         try:
-            verify(data := _get(store, key), block_id)
+            data = _get(store, key)
+            verify(data, block_id)
         except ObjectMissing:
-            return _GONE
+            return _MISSING
         except ObjectArchived:
             return ARCHIVED
         except block.BlockCorrupt as error:
-            why = f"is damaged: {error}"
+            defect = f"is damaged: {error}"
         else:
             return OTHER_DIGEST if digest and not _has_digest(data, block_id, digest) else ""
-    return why
+    return defect
 
 
 def _has_digest(data: bytes, block_id: BlockId, digest: bytes) -> bool:
@@ -163,10 +173,10 @@ def _has_digest(data: bytes, block_id: BlockId, digest: bytes) -> bool:
 
 
 def _get(store: ObjectStore, key: str) -> bytes:
-    for left in reversed(range(_TRIES)):
+    for retries_left in reversed(range(_TRIES)):
         try:
             return bytes(store.get(key))
         except ObjectStoreError as error:
-            if not error.transient or not left:
+            if not error.transient or not retries_left:
                 raise
     raise AssertionError

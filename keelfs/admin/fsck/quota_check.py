@@ -1,4 +1,4 @@
-"""Compares every account with a recount: the rules of docs/internals/invariants.md about accounts, on the state at one index.
+"""Compares every account with a recount, by checking the account invariants (docs/internals/invariants.md) at one index.
 
 Works on its own copy of the state, like `keelfs fsck`, so the server is not affected.
 """
@@ -15,13 +15,13 @@ from keelfs.base.forked import Processes, Progress, silent
 from keelfs.core import keys
 from keelfs.core.invariants import State, accounts, volumes
 
-#: The rule in `volumes` about the usage of a volume.
-_LEDGERS: Final = 14
+#: The number of the invariant in `volumes` that covers a volume's usage.
+_LEDGER_INVARIANT: Final = 14
 
 
 @dataclass(frozen=True, slots=True)
 class QuotaRecount:
-    """A recount of all accounts. `wrong` describes each wrong one, with its value and the recount."""
+    """A recount of all accounts. `wrong` describes each incorrect account, with its stored and its recounted usage."""
 
     index: int
     accounts: int
@@ -34,9 +34,11 @@ class QuotaRecount:
 
 def recount(client: AdminClient, progress: Progress = silent) -> QuotaRecount:
     """Recount all accounts of a cluster. `progress` counts bytes. Raises ClientError."""
-    found = [_recount_group(group, progress) for group in client.each_group().values()]
+    recounts = [_recount_group(group, progress) for group in client.each_group().values()]
     return QuotaRecount(
-        found[0].index, sum(one.accounts for one in found), tuple([text for one in found for text in one.wrong])
+        recounts[0].index,
+        sum(group.accounts for group in recounts),
+        tuple([text for group in recounts for text in group.wrong]),
     )
 
 
@@ -44,6 +46,9 @@ def _recount_group(client: AdminClient, progress: Progress) -> QuotaRecount:
     with LiveCluster(client, admin).view(progress) as view:
         view.require_whole()
         state = State(view.txn, TemporaryFiles(Processes()))
-        found = [*accounts.check(state), *(one for one in volumes.check(state) if one.number == _LEDGERS)]
+        violations = [
+            *accounts.check(state),
+            *(violation for violation in volumes.check(state) if violation.number == _LEDGER_INVARIANT),
+        ]
         count = sum(state.count[prefix] for prefix in (keys.TREE, keys.OWNER, keys.LEDGER))
-        return QuotaRecount(view.index, count, tuple(map(str, found)))
+        return QuotaRecount(view.index, count, tuple(map(str, violations)))

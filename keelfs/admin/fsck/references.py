@@ -18,15 +18,16 @@ from keelfs.objects.volume_settings import VolumeSettings
 _BATCH: Final = 1024
 
 
-def followed(settings: VolumeSettings, table: SliceTable, findings: Findings) -> Iterator[Fault]:
-    """The faults of the table's references. A source that does not answer is trouble, and no fault."""
+def check_references(settings: VolumeSettings, table: SliceTable, findings: Findings) -> Iterator[Fault]:
+    """Follow the table's references, and yield the faults. An unreachable source is an operational error, not a fault."""
     if not any(table.reference):
         return
-    waiting, count = ((row, index - 1) for row, index in enumerate(table.reference) if index), 0
+    waiting = ((row, index - 1) for row, index in enumerate(table.reference) if index)
+    count = 0
     with closing(VolumeStore(settings)) as store, ThreadPoolExecutor(THREADS, "fsck") as pool:
         try:
             while batch := list(islice(waiting, _BATCH)):
-                for is_reference, fault in pool.map(lambda one: _follow(store, table, *one), batch):
+                for is_reference, fault in pool.map(lambda position: _follow(store, table, *position), batch):
                     count += is_reference
                     if fault is not None:
                         yield fault
@@ -38,17 +39,17 @@ def followed(settings: VolumeSettings, table: SliceTable, findings: Findings) ->
 
 
 def _follow(store: VolumeStore, table: SliceTable, row: int, index: int) -> tuple[bool, Fault | None]:
-    """Whether a block of a slice is a reference, and what is wrong with it."""
+    """Return whether a block of a slice is a reference, and its fault if it has one."""
     key, size = next(islice(table.objects(row), index, None))
     try:
-        found = store.reference(key)
-        if found is None:
-            why = why_bad(store, table.names, key)
-            return False, Fault("O3", key, size, row, f"object {key} {why}") if why else None
+        reference = store.reference(key)
+        if reference is None:
+            defect = why_bad(store, table.names, key)
+            return False, Fault("O3", key, size, row, f"object {key} {defect}") if defect else None
     except (ObjectMissing, ObjectArchived):
         return False, None  # it was deleted after the listing, or the listing has counted it as archived
     try:
-        store.sources.read(found, size - 1, 1)
+        store.sources.read(reference, size - 1, 1)
     except ObjectStoreError as error:
         if error.transient or isinstance(error, NoCredentials):
             raise

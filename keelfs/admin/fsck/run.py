@@ -1,7 +1,7 @@
 """One run of fsck: check and optionally repair the metadata, then check the objects of the selected volumes.
 
-After a repair, the state is checked again from the start. So remaining problems are really there, and a repair that came too
-late (the state had changed) is computed again. Objects are checked last, against the final state.
+After a repair, the state is checked again from the start. This confirms the remaining problems, and recomputes a repair that
+was refused because the state had changed. Objects are checked last, against the final state.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.admin.fsck import cached_blocks, objects
-from keelfs.admin.fsck.elsewhere import Elsewhere
+from keelfs.admin.fsck.elsewhere import SecondStore
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.object_steps import FAULTS_MAX, ObjectSteps
 from keelfs.admin.fsck.objects import Fault
@@ -48,76 +48,82 @@ _PATHS_MAX: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class FsckOptions:
-    volume: str = ""  # whose objects; "" = every volume's
+    volume: str = ""  # the volume whose objects are checked; "" for all volumes
     objects: bool = True
     deep: bool = False
     cache: Path | None = None
     repair: bool = False  # plan the repairs
-    execute: bool = False  # and make them
-    keys: KeySource | None = None  # for `deep`
+    execute: bool = False  # also apply the planned repairs
+    keys: KeySource | None = None  # the volume keys, for `deep`
     processes: Processes = field(default_factory=Processes)
-    part: Part = WHOLE  # of the objects, for `deep`
-    saved: SavedSteps = UNSAVED  # the source must show the same state in every run, so never with `execute`
+    part: Part = WHOLE  # the part of the objects that `deep` reads
+    saved: SavedSteps = UNSAVED  # not with `execute`: resuming requires the same state in every run
     only_objects_of: frozenset[int] | None = None  # check these volumes' own objects: no metadata, and no imported objects
 
 
-def run(source: StateSource, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
+def run(source: StateSource, options: FsckOptions, progress: Progress, notify: Callable[[str], None]) -> Findings:
     """Check, and repair if the options say so. Raises ClientError."""
     findings = Findings()
     for attempt in range(TRIES):
         with source.view(progress) as view:
             view.require_whole()
             state = State(view.txn, TemporaryFiles(options.processes))
-            found = _look(view, state, options, findings, first=not attempt) if options.only_objects_of is None else None
-            if found is None or not (options.execute and found.changes):
+            repair_plan = None
+            if options.only_objects_of is None:
+                repair_plan = _check_metadata(view, state, options, findings, first=not attempt)
+            if repair_plan is None or not (options.execute and repair_plan.changes):
                 _check_objects(source, state, options, findings, progress)
                 return findings
         try:
-            for op in steps(found.changes):
+            for op in steps(repair_plan.changes):
                 source.execute(op)
                 findings.repaired += len(op.changes) + len(op.corrections)
-        except MovedOn as moved:
-            say(f"the volume changed during the check ({moved}); checking again")
+        except MovedOn as error:
+            notify(f"the volume changed during the check ({error}); checking again")
     raise ClientError(
         f"the volume could not be repaired, because it changed during each of {TRIES} attempts. Repeat the command when there "
         "are fewer writes, or unmount the volume first"
     )
 
 
-def _look(view: MetadataView, state: State, options: FsckOptions, findings: Findings, *, first: bool) -> RepairPlan:
-    """Check the metadata and, with `repair`, plan the repairs. Always covers all volumes, because a repair does; problems of
-    volumes that were not selected are remarks."""
-    findings.left, others = Counter(), 0
-    for one in _violations(state, options.saved):  # there may be as many as files
-        if not _concerns(state, one, options.volume):
-            others += 1
+def _check_metadata(view: MetadataView, state: State, options: FsckOptions, findings: Findings, *, first: bool) -> RepairPlan:
+    """Check the metadata and, with `options.repair`, plan the repairs.
+
+    This always covers all volumes, because a repair does. Violations in unselected volumes are only reported in a remark.
+    """
+    findings.left = Counter()
+    unselected_count = 0
+    for violation in _violations(state, options.saved):  # streamed, because every file may have one
+        if not _concerns(state, violation, options.volume):
+            unselected_count += 1
             continue
-        findings.left[f"I{one.number}"] += 1
+        findings.left[f"I{violation.number}"] += 1
         if first:
-            findings.add(f"I{one.number}", one.text)
-    findings.found.sort(key=lambda one: int(one.number[1:]))
-    found = plan(view.txn, state.workspace) if findings.left and options.repair else RepairPlan([], [], [], [], [])
-    if others:
-        findings.remarks.append(f"other volumes have {others} errors; run fsck without a volume to check all")
+            findings.add(f"I{violation.number}", violation.text)
+    findings.found.sort(key=lambda finding: int(finding.number[1:]))
+    repair_plan = plan(view.txn, state.workspace) if findings.left and options.repair else RepairPlan([], [], [], [], [])
+    if unselected_count:
+        findings.remarks.append(f"other volumes have {unselected_count} errors; run fsck without a volume to check all")
     findings.index = view.index
-    findings.planned = len(found.changes)
-    for text in found.losses:
+    findings.planned = len(repair_plan.changes)
+    for text in repair_plan.losses:
         if text not in findings.losses:
             findings.losses.append(text)
-    for text in found.remarks:
+    for text in repair_plan.remarks:
         if text not in findings.remarks:
             findings.remarks.append(text)
-    return found
+    return repair_plan
 
 
 def _violations(state: State, saved: SavedSteps) -> Iterator[Violation]:
-    for at, group in enumerate(GROUPS):
-        yield from starmap(Violation, saved.once(f"rules-{at}", partial(group, state)))
+    for number, group in enumerate(GROUPS):
+        yield from starmap(Violation, saved.once(f"rules-{number}", partial(group, state)))
 
 
 def _concerns(state: State, violation: Violation, name: str) -> bool:
     """Whether the violation concerns the volume with this name, or data that all volumes share. An empty name matches all."""
-    volume = state.volumes.get(number) if (number := state.volume_of(violation)) else None
+    number = state.volume_of(violation)
+    volume = state.volumes.get(number) if number else None
     return not name or not number or (volume is not None and volume.name == name)
 
 
@@ -125,12 +131,12 @@ def _concerns(state: State, violation: Violation, name: str) -> bool:
 
 
 class OutOfTime(ClientError):
-    """A caller's `progress` raises this to end the check of objects. The findings so far are kept."""
+    """A caller's `progress` raises this to abort the object check. The findings so far are kept."""
 
 
 def _check_objects(source: StateSource, state: State, options: FsckOptions, findings: Findings, progress: Progress) -> None:
     findings.inodes = len(state.inodes)
-    volumes = [one for one in state.volumes.values() if not one.destroyed and options.volume in ("", one.name)]
+    volumes = [volume for volume in state.volumes.values() if not volume.destroyed and options.volume in ("", volume.name)]
     if options.volume and not volumes:
         raise ClientError(f"there is no volume {options.volume!r} here")
     if options.only_objects_of is not None:
@@ -151,7 +157,8 @@ def _check_objects(source: StateSource, state: State, options: FsckOptions, find
             break
         except (ObjectStoreError, KeyUnusable, ValueError) as error:
             findings.trouble.append(f"the objects of volume {volume.name!r} could not be checked: {error}")
-    if count := findings.unread if options.deep else findings.archived:
+    count = findings.unread if options.deep else findings.archived
+    if count:
         findings.remarks.append(f"{count} objects are archived; only their lengths can be checked before `keelfs file recall`")
 
 
@@ -168,7 +175,7 @@ def _check_volume(
     first, second = settings.store_url, settings.previous_store
     if settings.mirror_store:
         first, second = settings.mirror_store, settings.store_url
-    with contextlib.closing(open_store(first)) as store, contextlib.closing(Elsewhere(second, table)) as other:
+    with contextlib.closing(open_store(first)) as store, contextlib.closing(SecondStore(second, table)) as other:
         check = ObjectSteps(options.saved, volume.id, store, other, table, findings)
         with progress(f"listing the objects of {volume.name}") as advance:
             check.compare_listing(settings, advance, follows_references=options.only_objects_of is None)
@@ -185,8 +192,8 @@ def _check_volume(
             text = f"{second}, which has objects that {first} lacks, cannot be read: {other.trouble}"
             findings.trouble.append(text)
         if faults:
-            held = source.held_now({table.number[fault.row] for fault in faults}, progress)
-            faults = [fault for fault in faults if table.number[fault.row] in held]
+            slices_in_use = source.held_now({table.number[fault.row] for fault in faults}, progress)
+            faults = [fault for fault in faults if table.number[fault.row] in slices_in_use]
         directory = cached_blocks.directory(options.cache, settings, volume.id) if options.cache is not None else None
         files = _files(state, {table.number[fault.row] for fault in faults}) if faults else {}
         for fault in faults:
@@ -206,7 +213,7 @@ def _digests(state: State, slice_id: int) -> bytes:
 
 
 def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findings: Findings) -> objects.Verify:
-    """The function that verifies a volume's objects, with its key if there is one. Raises KeyUnusable."""
+    """Return the function that verifies a volume's objects, with its key if there is one. Raises KeyUnusable."""
     if settings.encryption is None:
         return reference.check
     if keys is None:
@@ -214,30 +221,33 @@ def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findi
         return reference.check
     keyring = Keyring(settings, keys)
     keyring.unlock()
-    keyed = keyring.codec
-    return lambda data, block: (keyed.is_plain(block) and reference.parse(data, block)) or keyed.decode(data, block)
+    codec = keyring.codec
+    return lambda data, block: (codec.is_plain(block) and reference.parse(data, block)) or codec.decode(data, block)
 
 
 def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
-    """All files that use each of these slices now. A file is intact even if a version in a snapshot is not."""
-    found: dict[int, dict[int, None]] = {number: {} for number in slices}
+    """Return the inodes that currently use each of these slices.
+
+    Versions in snapshots are ignored, because their damage does not affect the live file.
+    """
+    inodes_by_slice: dict[int, dict[int, None]] = {number: {} for number in slices}
     for key, value in state.pairs(keys.CHUNK):
-        for one in extents.slices(value):
-            if one.slice in found:
-                found[one.slice][keys.number_at(key)] = None
-    return {number: list(files) for number, files in found.items()}
+        for extent in extents.slices(value):
+            if extent.slice in inodes_by_slice:
+                inodes_by_slice[extent.slice][keys.number_at(key)] = None
+    return {number: list(files) for number, files in inodes_by_slice.items()}
 
 
 def _restore(
     store: ObjectStore, table: SliceTable, fault: Fault, cache: Path | None, options: FsckOptions, findings: Findings
 ) -> None:
-    """Restore a bad object if the cache has an intact copy. After O6, the cache may have the same wrong bytes."""
+    """Restore a bad object if the cache has an intact copy. O6 is excluded, because the cache may hold the same wrong bytes."""
     may_help = fault.number not in ("O5", "O6")
-    whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None and may_help else None
-    if whole is not None:
+    cached_copy = cached_blocks.intact_copy(cache, table.names, fault.key) if cache is not None and may_help else None
+    if cached_copy is not None:
         findings.planned += 1
         if options.execute:
-            store.put(fault.key, [whole])
+            store.put(fault.key, [cached_copy])
             findings.repaired += 1
             findings.remarks.append(f"object {fault.key} was restored from the disk cache")
             return

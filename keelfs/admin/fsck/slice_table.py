@@ -1,4 +1,4 @@
-"""The slices of one volume that are in objects: 20 bytes each in the workspace, found by number."""
+"""A table of one volume's slices that are stored in objects, sorted by number. Each takes 20 bytes of the workspace."""
 
 from __future__ import annotations
 
@@ -18,36 +18,38 @@ from keelfs.objects.volume_settings import VolumeSettings
 
 
 def slices_in_objects(state: State) -> Sorted:
-    """A record for each owner of such a slice: volume, slice and size."""
-    found = Sorted(state.workspace, 16)
-    state.run("finding objects", partial(_add_slices, state, found), state.parts)
-    return found
+    """Return a sorted record (volume, slice, size) for each use of a slice that is stored in objects."""
+    records = Sorted(state.workspace, 16)
+    state.run("finding objects", partial(_add_slices, state, records), state.parts)
+    return records
 
 
-def _add_slices(state: State, found: Sorted, part: InodeRange) -> None:
-    with found.adding() as add:
+def _add_slices(state: State, records: Sorted, part: InodeRange) -> None:
+    with records.adding() as add:
         for key, value in chain(state.pairs(keys.CHUNK, part.numbers), state.saved_chunks(part.numbers)):
-            if (held := extents.in_objects(value)) and (row := state.inodes.find(keys.number_at(key))) != NOWHERE:
-                for number, size in held:
+            if (slices := extents.in_objects(value)) and (row := state.inodes.find(keys.number_at(key))) != NOWHERE:
+                for number, size in slices:
                     add(state.inodes.volume[row] << 96 | number << 32 | size)
 
 
 class SliceTable:
     def __init__(self, state: State, volume: Volume, slices: Sorted) -> None:
         """Build the table from the records of `slices_in_objects`. Raises ValueError if the volume's settings are invalid."""
-        settings, column = VolumeSettings.parse(volume.settings_json), state.workspace.column
+        settings = VolumeSettings.parse(volume.settings_json)
+        column = state.workspace.column
         self.names = settings.objects(volume.name)
         self.block_bytes = settings.block_bytes
         bounds = volume.id << 96, volume.id + 1 << 96
-        most, rows = slices.count(*bounds), 0
-        numbers, sizes = column("Q", most), column("I", most)
+        capacity = slices.count(*bounds)
+        rows = 0
+        numbers, sizes = column("Q", capacity), column("I", capacity)
         for record in slices.between(*bounds):
             number, size = divmod(record - bounds[0], 1 << 32)
             if not rows or numbers[rows - 1] != number:
                 numbers[rows], sizes[rows] = number, size
                 rows += 1
         self.number, self.size = numbers[:rows], sizes[:rows]
-        self.seen = column("I", rows)  # blocks that the store has
+        self.seen = column("I", rows)  # the number of the slice's blocks in the store's listing
         self.reference = column("I", rows)  # 1 + the index of a block whose object has the length of a reference, or 0
         queue = state.pairs(keys.DELETE_QUEUE)
         self.pending_deletions = SliceSet(
@@ -66,7 +68,7 @@ class SliceTable:
         return -(-self.size[row] // self.block_bytes)
 
     def objects(self, row: int) -> Iterator[tuple[str, int]]:
-        """Name and payload size of each block."""
+        """Yield the object key and payload size of each of a slice's blocks."""
         for index in range(self.blocks(row)):
             size = min(self.block_bytes, self.size[row] - index * self.block_bytes)
             yield self.names.key(self.number[row], index, size), size

@@ -1,8 +1,8 @@
 """The source of the state to check, and the target of repairs: a running cluster, or the directory of a stopped node.
 
-A cluster's state is downloaded as an image into a store in a temporary directory, so that the server's process takes no part
-in the check. This needs twice the size of the state there (TMPDIR or --resume sets the place). A stopped single node is
-recovered as at a start, and repairs go into its log.
+A cluster's state is downloaded as an image and unpacked in a temporary directory, so that the server process takes no part in
+the check. That directory (set by TMPDIR or --resume) needs twice the size of the state. A stopped single node is recovered as
+at startup, and repairs are appended to its log.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from keelfs.protos import admin_pb2
 
 
-_COMPARE_S: Final = 600.0  # for each range of keys
+_COMPARE_S: Final = 600.0  # timeout for each range of keys
 
 #: Log segments for a stopped node are small, because only repairs are written.
 _SEGMENT_BYTES: Final = 4 << 20
@@ -68,18 +68,18 @@ class MetadataView(NamedTuple):
     def require_whole(self) -> None:
         """Raise ClientError if a move has left only a part of a volume here, which would look like damage."""
         if moves.incomplete(self.txn):
-            raise ClientError("a volume is moving to or from this Raft group; check it when `keelfs volume move` has ended")
+            raise ClientError("a volume is moving to or from this Raft group; check it after `keelfs volume move` finishes")
 
 
 class StateSource(Protocol):
-    #: The state holds everything acknowledged, so the store can be compared with it.
+    #: Whether the state contains every acknowledged change. Only then can the object store be compared with it.
     is_current: bool
 
     def view(self, progress: Progress) -> AbstractContextManager[MetadataView]:
-        """The current state. `progress` counts bytes. Raises ClientError."""
+        """Open a view of the current state. `progress` counts bytes. Raises ClientError."""
 
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
-        """The `slices` that some file still refers to."""
+        """Return the subset of `slices` that files still refer to."""
 
     def execute(self, op: Repair) -> None:
         """Apply a repair. Raises MovedOn, ClientError."""
@@ -93,13 +93,15 @@ class LiveCluster:
     def __init__(
         self, client: AdminClient, connect: Callable[[str], AbstractContextManager[AdminClient]], steps: SavedSteps = UNSAVED
     ) -> None:
-        """`connect`: opens a client for one node by its administration address. With saved `steps`, every `view` shows
-        the first copy."""
+        """`connect` opens a client for one node, given its admin address.
+
+        With saved `steps`, every `view` reuses the first downloaded copy of the state.
+        """
         self._steps = steps
         self._client = client
         self._connect = connect
         self._compared = False
-        self._volumes: set[int] = set()  # of the last view
+        self._volumes: set[int] = set()  # the IDs of the volumes in the last view
 
     @contextlib.contextmanager
     def view(self, progress: Progress) -> Iterator[MetadataView]:
@@ -109,8 +111,8 @@ class LiveCluster:
                 store = LmdbStore.open(directory / STATE_NAME, create=False, readahead=True)
             with contextlib.closing(store):
                 if moves.incomplete(store):
-                    self._steps.finish()  # no run can check this copy, so the next one must take another
-                self._volumes = {one.id for one in reads.volumes(store)}
+                    self._steps.finish()  # this copy cannot be checked, so the next run must download a new one
+                self._volumes = {volume.id for volume in reads.volumes(store)}
                 yield MetadataView(store, index)
 
     def _copy(self, directory: Path, progress: Progress) -> int:
@@ -123,13 +125,13 @@ class LiveCluster:
         return index
 
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
-        """The slices still in use, by the extents in a new image of the leader's state. No other node's state is newer."""
+        """Return the slices that are still in use, according to a fresh image from the leader, which has the newest state."""
         with self._leader() as client, LiveCluster(client, self._connect).view(progress) as view:
-            if {one for one, move in moves.all_moves(view.txn) if move.is_away} & self._volumes:
+            if {volume_id for volume_id, move in moves.all_moves(view.txn) if move.is_away} & self._volumes:
                 raise ClientError("a volume has moved to another Raft group during the check; repeat the command")
             pairs = (pair for prefix in (keys.CHUNK, keys.VERSION) for pair in view.txn.scan(prefix))
             chunks = filter(None, (history.chunk_of(*pair) for pair in pairs))
-            return {one.slice for chunk in chunks for one in extents.slices(chunk) if one.slice in slices}
+            return {extent.slice for chunk in chunks for extent in extents.slices(chunk) if extent.slice in slices}
 
     def execute(self, op: Repair) -> None:
         if not self._compared:
@@ -159,19 +161,19 @@ class LiveCluster:
         members = self._client.members().members
         if len(members) < 2:
             return
-        found = compare(self._client, _COMPARE_S, self._connect)
-        if not found.equal:
-            wrong = ", ".join(node.name for node in found.nodes if node.differs)
+        comparison = compare(self._client, _COMPARE_S, self._connect)
+        if not comparison.equal:
+            names = ", ".join(node.name for node in comparison.nodes if node.differs)
             raise ClientError(
-                f"nothing was repaired, because the state of {wrong} differs from that of the other nodes. Remove that node, "
+                f"nothing was repaired, because the state of {names} differs from that of the other nodes. Remove that node, "
                 "add it again with an empty directory, and repeat the command"
             )
 
 
 def release(client: AdminClient, volume: admin_pb2.Volume) -> None:
-    """End a volume's quarantine. Raises ClientError, also if a new quarantine has begun meanwhile."""
-    held = volume.quarantine
-    value = quarantine.encode(quarantine.Quarantine(held.index, held.since_ns, held.reason))
+    """Lift a volume's quarantine. Raises ClientError on failure, or if a new quarantine has begun meanwhile."""
+    record = volume.quarantine
+    value = quarantine.encode(quarantine.Quarantine(record.index, record.since_ns, record.reason))
     message = raft_pb2.Repair()
     log_format.fill_repair(message, Repair((KeyChange(keys.quarantine(volume.id), digest(value), None),)))
     client.repair(message)
@@ -181,7 +183,7 @@ class StoppedNode:
     """Implements StateSource over a data directory. Must be closed."""
 
     def __init__(self, directory: Path) -> None:
-        """Open the state in a data directory. Raises ClientError, also if a server runs there."""
+        """Open the state in a data directory. Raises ClientError on failure, or if a server is running there."""
         self._directory = directory
         self.is_current = not is_node(directory)  # its cluster may have newer changes
         self._runner = asyncio.Runner()

@@ -1,6 +1,6 @@
 """The workspace of fsck: mapped files in TMPDIR, which the kernel keeps in memory only while it has room, and forked processes.
 
-The files have no names, so nothing is left after a crash.
+The files have no names, so nothing is left behind after a crash.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class TemporaryFiles(Workspace):
         self._processes = processes
 
     def zeros(self, size: int) -> memoryview:
-        with _explained():
+        with _as_client_error():
             if size <= self.part_keys:
                 return memoryview(mmap.mmap(-1, size + 1))[:size]
             with tempfile.TemporaryFile() as file:
@@ -41,42 +41,42 @@ class TemporaryFiles(Workspace):
                 return memoryview(mmap.mmap(file.fileno(), size))
 
     def runs(self) -> Runs:
-        with _explained():
+        with _as_client_error():
             return _RunFile()
 
     def map(self, title: str, work: Callable[[_P], Iterable[_T]], parts: Sequence[_P]) -> Iterator[_T]:
-        with _explained():
+        with _as_client_error():
             yield from self._processes.map(title, work, parts)
 
 
 class _RunFile:
-    """A file of runs, each after its length. A run is appended in one write, so several processes may do that at once."""
+    """A file of length-prefixed runs. Each run is appended in one write, so several processes can append concurrently."""
 
     def __init__(self) -> None:
         with tempfile.NamedTemporaryFile() as file:
             self._fd = os.open(file.name, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._fd)
-        self._found: list[memoryview] = []
+        self._runs: list[memoryview] = []
         self._end = 0
 
     def append(self, run: memoryview, /) -> None:
-        with _explained():
+        with _as_client_error():
             if os.writev(self._fd, (_LENGTH.pack(len(run)), run)) < _LENGTH.size + len(run):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def __iter__(self) -> Iterator[memoryview]:
         if self._end < (size := os.fstat(self._fd).st_size):
-            with _explained():
-                whole = memoryview(mmap.mmap(self._fd, size, access=mmap.ACCESS_READ))
+            with _as_client_error():
+                mapping = memoryview(mmap.mmap(self._fd, size, access=mmap.ACCESS_READ))
             while self._end < size:
                 start = self._end + _LENGTH.size
-                self._end = start + _LENGTH.unpack_from(whole, self._end)[0]
-                self._found.append(whole[start : self._end])
-        return iter(self._found)
+                self._end = start + _LENGTH.unpack_from(mapping, self._end)[0]
+                self._runs.append(mapping[start : self._end])
+        return iter(self._runs)
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
+def _as_client_error() -> Iterator[None]:
     try:
         yield
     except OSError as error:

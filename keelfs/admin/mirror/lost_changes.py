@@ -11,30 +11,30 @@ from keelfs.changes import Change, Changes, Position
 from keelfs.protos import changelog_pb2
 
 #: Operations that change no user's files: sessions, mirrors, and the cleanup of earlier removals.
-_PASSING: Final = frozenset({"open_session", "close_session", "forget_mirror", "sweep", "drop_clone", "repair"})
+_IGNORED_OPS: Final = frozenset({"open_session", "close_session", "forget_mirror", "sweep", "drop_clone", "repair"})
 
 
 def require_replaced(client: AdminClient) -> changelog_pb2.MirrorStatusReply:
     """The status of a replaced cluster, with its successor. Raises ClientError if the cluster was not replaced."""
-    standing = client.mirror_status()
-    if not standing.replaced_by:
-        what = "is a mirror, and was not replaced" if standing.is_mirror else "was not replaced: it still owns its data"
-        raise ClientError(f"this cluster {what}")
-    return standing
+    status = client.mirror_status()
+    if not status.replaced_by:
+        description = "is a mirror, and was not replaced" if status.is_mirror else "was not replaced: it still owns its data"
+        raise ClientError(f"this cluster {description}")
+    return status
 
 
-def unknown_after(client: AdminClient, standing: changelog_pb2.MirrorStatusReply) -> int:
-    """The index after which the changelog begins, if earlier lost changes are unknown; 0 if all are known."""
+def unknown_after(client: AdminClient, status: changelog_pb2.MirrorStatusReply) -> int:
+    """Return the index after which the changelog begins if it no longer covers all lost changes, or 0 if it does."""
     first = client.changelog_stat().first
-    return first - 1 if first > standing.replaced_at + 1 else 0
+    return first - 1 if first > status.replaced_at + 1 else 0
 
 
-def find(client: AdminClient, standing: changelog_pb2.MirrorStatusReply) -> Iterator[Change]:
-    """The lost changes, in order. Closes the client at the end. Raises ClientError."""
-    begin = max(standing.replaced_at, unknown_after(client, standing))
+def find(client: AdminClient, status: changelog_pb2.MirrorStatusReply) -> Iterator[Change]:
+    """Yield the lost changes in order, and close the client at the end. Raises ClientError."""
+    begin = max(status.replaced_at, unknown_after(client, status))
     with Changes(client, after=Position(begin), done=True, once=True) as changes:
         for change in changes:
             if change.op == "fence":
                 return
-            if change.op not in _PASSING:
+            if change.op not in _IGNORED_OPS:
                 yield change

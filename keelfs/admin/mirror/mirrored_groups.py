@@ -1,4 +1,4 @@
-"""The Raft groups of a mirror. Each is a mirror of the same group of the source, with an ID and a position of its own."""
+"""The Raft groups of a mirror. Each mirrors the corresponding group of the source, and has its own ID and position."""
 
 from __future__ import annotations
 
@@ -20,130 +20,151 @@ if TYPE_CHECKING:
 
     from keelfs.admin_client import AdminClient
 
-    Standings = Mapping[int, changelog_pb2.MirrorStatusReply | ClientError]
+    GroupStatuses = Mapping[int, changelog_pb2.MirrorStatusReply | ClientError]
 
 _FIRST_COPY_S: Final = 30.0
 _POLL_S: Final = 0.2
 
 
-def standings(client: AdminClient) -> Standings:
-    """The status of each group, or why it has none. Raises ClientError if the first group does not answer."""
-    found: dict[int, changelog_pb2.MirrorStatusReply | ClientError] = {FIRST: client.mirror_status()}
-    for group, further in list(client.each_group().items())[1:]:
+def group_statuses(client: AdminClient) -> GroupStatuses:
+    """Return each group's mirror status, or the error from requesting it. Raises ClientError if the first group fails."""
+    statuses: dict[int, changelog_pb2.MirrorStatusReply | ClientError] = {FIRST: client.mirror_status()}
+    for group, group_client in list(client.each_group().items())[1:]:
         try:
-            found[group] = further.mirror_status()
+            statuses[group] = group_client.mirror_status()
         except ClientError as error:
-            found[group] = error
-    return found
+            statuses[group] = error
+    return statuses
 
 
 def await_first_copy(client: AdminClient) -> None:
-    """Wait a while if a mirror that follows its source has not filled its store yet. That of a demoted source lacks little."""
-    until_s = time.monotonic() + _FIRST_COPY_S
-    while time.monotonic() < until_s and any(
+    """Wait up to `_FIRST_COPY_S` for a healthy mirror to complete the first copy of the data into its store.
+
+    This is enough for a demoted source, whose store already has almost everything.
+    """
+    deadline_s = time.monotonic() + _FIRST_COPY_S
+    while time.monotonic() < deadline_s and any(
         not isinstance(status, ClientError) and status.store and not (status.data_index or status.trouble)
-        for status in standings(client).values()
+        for status in group_statuses(client).values()
     ):
         time.sleep(_POLL_S)
 
 
-def missing(found: Standings) -> Iterator[str]:
-    """The groups that do not answer, each as a sentence."""
-    first = found[FIRST]
-    for group, one in found.items():
-        if isinstance(one, ClientError):
-            in_part = "a mirror that was created with --volume cannot follow several Raft groups; create one of all volumes"
-            why = in_part if not isinstance(first, ClientError) and first.volumes else one
-            yield f"Raft group {group} is missing or down here, with all its volumes: {why}"
+def missing(statuses: GroupStatuses) -> Iterator[str]:
+    """Yield a message for each group that does not respond."""
+    first = statuses[FIRST]
+    for group, status in statuses.items():
+        if isinstance(status, ClientError):
+            partial = "a mirror that was created with --volume cannot follow several Raft groups; create one of all volumes"
+            reason = partial if not isinstance(first, ClientError) and first.volumes else status
+            yield f"Raft group {group} is missing or down here, with all its volumes: {reason}"
 
 
-def gaps(found: Standings) -> Iterator[str]:
-    """Why a promotion would leave volumes or their data behind."""
-    yield from missing(found)
-    mirrors = {group: one for group, one in found.items() if not isinstance(one, ClientError) and one.is_mirror}
-    for group, one in mirrors.items():
-        if FIRST in mirrors and (one.store, one.only_by_inode) != (mirrors[FIRST].store, mirrors[FIRST].only_by_inode):
+def gaps(statuses: GroupStatuses) -> Iterator[str]:
+    """Yield the reasons why a promotion would leave volumes or their data behind."""
+    yield from missing(statuses)
+    mirrors = {group: status for group, status in statuses.items() if not isinstance(status, ClientError) and status.is_mirror}
+    for group, status in mirrors.items():
+        if FIRST in mirrors and (status.store, status.only_by_inode) != (mirrors[FIRST].store, mirrors[FIRST].only_by_inode):
             yield f"Raft group {group} has another store or another --only than the first; run `keelfs mirror store` again"
 
 
 def set_store(client: AdminClient, url: str, only: Iterable[str], *, adopt: bool) -> None:
-    """Give all groups this store; empty: none. Groups that come later take that of the first. Raises ClientError; may be
-    repeated."""
-    found = standings(client)
-    if not all(isinstance(one, ClientError) or one.is_mirror for one in found.values()):
+    """Set the store of all groups; an empty `url` removes it. Groups that are added later inherit the first group's store.
+
+    Raises ClientError. Safe to retry.
+    """
+    statuses = group_statuses(client)
+    if not all(isinstance(status, ClientError) or status.is_mirror for status in statuses.values()):
         raise ClientError("this cluster is not a mirror", exit_code=ExitCode.USAGE)
-    if gap := next(missing(found), ""):
+    if gap := next(missing(statuses), ""):
         raise ClientError(f"the store was not changed. {gap}")
     choice = mirror_store.choose(client, only)
     if url and (adopt or url != client.mirror_status().store):
         mirror_store.take_ownership(url, f"cluster {client.members().cluster_id}", client.volumes(), adopt=adopt)
     client.of_group(FIRST).set_mirror_store(url, choice)
-    for group, further in list(client.each_group().items())[1:]:
+    for group, group_client in list(client.each_group().items())[1:]:
         try:
-            further.set_mirror_store(url, choice)
+            group_client.set_mirror_store(url, choice)
         except ClientError as error:
-            why = f"Raft group {group}: {error}\nOnly the Raft groups before it have the new store; repeat the command"
-            raise ClientError(why, exit_code=ExitCode.PARTIAL) from error
+            text = f"Raft group {group}: {error}\nOnly the Raft groups before it have the new store; repeat the command"
+            raise ClientError(text, exit_code=ExitCode.PARTIAL) from error
 
 
-def copy(client: AdminClient, once: Callable[[AdminClient], Copied]) -> tuple[Copied, list[str]]:
-    """Copy the missing data of each group that answers. Also returns why some may still be missing. Raises what `once`
-    raises."""
-    found = standings(client)
-    clients = {group: one for group, one in client.each_group().items() if not isinstance(found.get(group), ClientError)}
-    before, done = census.take(clients), []
-    for group, one in clients.items():
-        with groups.named(group, found):
-            done.append(once(one))
-    left = list(gaps(found))
-    if not left and (why := census.unrest(before, census.take(clients))):
-        left.append(f"some data may not have been copied, because {why}; repeat the command")
-    return Copied.joined(done), left
+def copy(client: AdminClient, copy_group: Callable[[AdminClient], Copied]) -> tuple[Copied, list[str]]:
+    """Call `copy_group` for each reachable group to copy its missing data.
+
+    Returns the combined result, and the reasons why data may still be missing. Errors of `copy_group` propagate.
+    """
+    statuses = group_statuses(client)
+    clients = {
+        group: group_client
+        for group, group_client in client.each_group().items()
+        if not isinstance(statuses.get(group), ClientError)
+    }
+    before = census.take(clients)
+    results = []
+    for group, group_client in clients.items():
+        with groups.named(group, statuses):
+            results.append(copy_group(group_client))
+    reasons = list(gaps(statuses))
+    if not reasons and (change := census.unrest(before, census.take(clients))):
+        reasons.append(f"some data may not have been copied, because {change}; repeat the command")
+    return Copied.joined(results), reasons
 
 
 def check_moves(client: AdminClient, *, force: bool) -> None:
     """Raise ClientError, or with `force` warn, if the mirror has only one side of a volume's move."""
-    for sign in groups.half_moves(client):
-        text = f"only a part of a volume's move or creation was mirrored: {sign}"
+    for evidence in groups.half_moves(client):
+        text = f"only a part of a volume's move or creation was mirrored: {evidence}"
         if not force:
             raise ClientError(f"nothing was promoted, because {text}. Wait for the source, or use --force")
-        say(f"warning: {text}. Restore a volume that is missing from its backup")
+        say(f"warning: {text}. Restore any missing volume from its backup")
 
 
-def promote(client: AdminClient, found: Standings, *, force: bool) -> changelog_pb2.PromoteReply:
-    """Promote each group that is still a mirror, or that was replaced. The first comes first, because the others then copy its
-    catalog. Returns the reply of the first of them, `complete` if all are. Raises ClientError; may be repeated."""
-    if not force and (gap := next(gaps(found), "")):
-        raise ClientError(f"nothing was promoted. {gap}\nMend that; --force promotes the groups that answer, as they are")
-    answers = {group: one for group, one in found.items() if not isinstance(one, ClientError)}
-    if not force and len(found) > 1 and (halted := [group for group, one in answers.items() if one.halted]):
+def promote(client: AdminClient, statuses: GroupStatuses, *, force: bool) -> changelog_pb2.PromoteReply:
+    """Promote each group that is still a mirror, or that was replaced.
+
+    The first group is promoted before the others, because they then copy its catalog. Returns the first reply, with `complete`
+    set only if it holds for all groups. Raises ClientError. Safe to retry.
+    """
+    if not force and (gap := next(gaps(statuses), "")):
+        raise ClientError(f"nothing was promoted. {gap}\nFix that first, or use --force to promote the reachable groups as is")
+    reachable = {group: status for group, status in statuses.items() if not isinstance(status, ClientError)}
+    if not force and len(statuses) > 1 and (halted := [group for group, status in reachable.items() if status.halted]):
         raise ClientError(f"nothing was promoted, because Raft group {halted[0]} has halted; see `keelfs mirror status`")
-    if not force and len(found) > 1 and (lacking := [group for group, one in answers.items() if _lacks_data(one)]):
+    if not force and len(statuses) > 1 and (lacking := [group for group, status in reachable.items() if _lacks_data(status)]):
         raise ClientError(
             f"nothing was promoted, because the mirror's store lacks data of Raft group {lacking[0]}. Wait until "
             "`keelfs mirror status` shows nothing pending, or use --force: then files lack what was not copied, unless the "
             "source's store can still be read"
         )
-    clients, replies = client.each_group(), []
-    for group in [group for group, one in answers.items() if one.is_mirror or one.replaced_by] or [FIRST]:
+    clients = client.each_group()
+    replies = []
+    to_promote = [group for group, status in reachable.items() if status.is_mirror or status.replaced_by]
+    for group in to_promote or [FIRST]:
         try:
             with groups.named(group, clients):
                 replies.append(clients[group].promote_mirror(force=force))
         except ClientError as error:
             if not replies:
                 raise
-            why = f"{error}\nThe Raft groups before it are promoted already; repeat the command"
-            raise ClientError(why, exit_code=ExitCode.PARTIAL) from error
-    for one in client.groups(at_leader=True):
-        if one.nodes and any(answer.is_mirror for answer in answers.values()):  # they are the source's
-            client.set_group(one.number, draining=one.draining)
-    replies[0].complete = all(reply.complete for reply in replies) and len(answers) == len(found)
+            message = f"{error}\nThe Raft groups before it are promoted already; repeat the command"
+            raise ClientError(message, exit_code=ExitCode.PARTIAL) from error
+    for record in client.groups(at_leader=True):
+        # Clear the group's list of nodes, because it names the source's nodes.
+        if record.nodes and any(status.is_mirror for status in reachable.values()):
+            client.set_group(record.number, draining=record.draining)
+    replies[0].complete = all(reply.complete for reply in replies) and len(reachable) == len(statuses)
     return replies[0]
 
 
-def _lacks_data(one: changelog_pb2.MirrorStatusReply) -> bool:
-    """Whether the group would refuse its promotion for that reason. While it hears its source, it waits for the newest data."""
-    return bool(one.store) and (not one.data_index or (bool(one.trouble) and one.data_index < one.index))
+def _lacks_data(status: changelog_pb2.MirrorStatusReply) -> bool:
+    """Return whether the group would refuse promotion because its store lacks data.
+
+    A group that can still reach its source waits for the newest data instead of refusing.
+    """
+    return bool(status.store) and (not status.data_index or (bool(status.trouble) and status.data_index < status.index))
 
 
 def in_group(addresses: str, group: int) -> str:
@@ -152,13 +173,16 @@ def in_group(addresses: str, group: int) -> str:
 
 
 def forget(client: AdminClient, mirror: str) -> list[str]:
-    """Forget a mirror, given by the start of its ID in any group. The other groups forget it too, unless a group knows
-    it under two IDs, as after a recovery of the mirror. Returns the IDs. Raises ClientError."""
+    """Forget a mirror, identified by a prefix of its ID in any group, and return the forgotten IDs.
+
+    The other groups forget it too, unless a group knows it under two IDs, as after a recovery of the mirror. Raises
+    ClientError.
+    """
     clients = client.each_group()
-    known = [(group, one) for group in clients for one in clients[group].mirrors()] if len(clients) > 1 else []
-    named = [(group, one) for group, one in known if mirror and one.cluster.startswith(mirror)]
-    if len(named) != 1:
+    records = [(group, record) for group in clients for record in clients[group].mirrors()] if len(clients) > 1 else []
+    matches = [(group, record) for group, record in records if mirror and record.cluster.startswith(mirror)]
+    if len(matches) != 1:
         return [client.forget_mirror(mirror)]
-    same = [(group, one) for group, one in known if one.site == named[0][1].site]
-    is_clear = len({group for group, _ in same}) == len(same)
-    return [clients[group].forget_mirror(one.cluster) for group, one in (same if is_clear else named)]
+    same_site = [(group, record) for group, record in records if record.site == matches[0][1].site]
+    is_unambiguous = len({group for group, _ in same_site}) == len(same_site)
+    return [clients[group].forget_mirror(record.cluster) for group, record in (same_site if is_unambiguous else matches)]

@@ -1,12 +1,14 @@
-"""Makes a directory the first node of a mirror: a copy of the source's metadata, and the index from which to follow the source.
+"""Creates the first node of a mirror: a copy of the source's metadata, and the index from which to follow the source.
 
-The source is told before the copy is made, so that it deletes nothing that the mirror will need. A directory in use (of a
-mirror that is too far behind, or of a replaced source) stays unchanged until the new one is complete beside it. Then its server
-is stopped, the old directory is renamed, and the new one takes its place. Nothing is deleted.
+The mirror registers with the source before the copy is made, so that the source deletes nothing that the mirror will need. A
+directory that is in use (by a mirror that is too far behind, or by a replaced source) stays unchanged until the new directory
+is complete beside it. Then its server is stopped, the old directory is renamed, and the new one takes its place. Nothing is
+deleted.
 
-A mirror may be limited to some volumes: the others are removed from the copy.
+A mirror may be limited to some volumes. The others are then removed from the copy.
 
-A copy of a mirror is another mirror of the same source: that source is told, and the records come through the first mirror.
+Copying a mirror creates another mirror of the same source. It registers with that source, but receives the records through the
+first mirror.
 """
 
 from __future__ import annotations
@@ -43,11 +45,13 @@ from keelfs.objects.stores import open_store
 from keelfs.protos import changelog_pb2
 from keelfs.raft.image.file import ImageHeader
 
-#: Opens a client for a cluster, by its administration addresses, separated by commas.
+#: Opens a client for a cluster, given its comma-separated admin addresses.
 Connect = Callable[[str], AbstractContextManager[AdminClient]]
 
 
 class Renewed(NamedTuple):
+    """A rebuilt mirror: the source's index at which it begins, and the path to which the old directory was renamed."""
+
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     aside: Path
 
@@ -61,7 +65,7 @@ class OwnStore(NamedTuple):
 
 
 class _Plan(NamedTuple):
-    """What all Raft groups of a mirror have in common. The fields are as in keelfs/core/cluster/mirror.py."""
+    """The settings that all Raft groups of a mirror share. The fields are as in keelfs/core/cluster/mirror.py."""
 
     site: str
     own: OwnStore | None
@@ -71,15 +75,17 @@ class _Plan(NamedTuple):
 def create(
     source: AdminClient,
     data: Path,
-    made: NodeSettings,
+    settings: NodeSettings,
     connect: Connect,
     progress: Progress = silent,
     own: OwnStore | None = None,
     chosen: Collection[str] = (),
 ) -> int:
-    """Create the mirror, and return the source's index at which it begins. `chosen`: names of the volumes to mirror; empty =
-    all. Raises ClientError; the same call again starts over."""
-    node_directory.check_settings(data, made)
+    """Create the mirror, and return the source's index at which it begins.
+
+    `chosen` names the volumes to mirror; empty means all. Raises ClientError; calling again starts over.
+    """
+    node_directory.check_settings(data, settings)
     clients = source.each_group()
     _require_one_group(chosen if len(clients) > 1 else ())
     for group, client in clients.items():
@@ -87,47 +93,49 @@ def create(
             _require_followable(client)
     volumes = tuple(sorted(source.volume(name).id for name in chosen))
     if own is not None:
-        mirror_store.take_ownership(own.url, _title(made), source.volumes(), adopt=own.adopt)
+        mirror_store.take_ownership(own.url, _title(settings), source.volumes(), adopt=own.adopt)
     plan = _Plan(node_directory.begin_restore(data), own, volumes)
     with node_directory.explained(data):
-        copy_guard.protect(data)  # somebody may copy the directory before its first start
+        copy_guard.protect(data)  # the directory may be copied before its first start
     for group, client in list(clients.items())[1:]:
-        place = group_directory.path(data, group)
-        if place.exists():  # from an earlier attempt, whose ID the source knows
-            (place / node_directory.UNFINISHED_NAME).touch()
+        group_data = group_directory.path(data, group)
+        if group_data.exists():  # left by an earlier attempt, whose ID the source already knows
+            (group_data / node_directory.UNFINISHED_NAME).touch()
         with groups.named(group, [group]):
-            _create(client, place, group_directory.settings(made, group), connect, progress, plan)
-    return _create(source, data, made, connect, progress, plan)
+            _create(client, group_data, group_directory.settings(settings, group), connect, progress, plan)
+    return _create(source, data, settings, connect, progress, plan)
 
 
-def _title(made: NodeSettings) -> str:
-    """How a mirror is named in its own store."""
-    return f"{made.name} at {made.listen}"
+def _title(settings: NodeSettings) -> str:
+    """Return the name under which a mirror is recorded in its own store."""
+    return f"{settings.name} at {settings.listen}"
 
 
-def kept_store(owner: AdminClient, made: NodeSettings, url: str) -> OwnStore | None:
-    """Make the store of a replaced source its own store as a mirror of `owner`. If that fails, warn and return None."""
+def kept_store(owner: AdminClient, settings: NodeSettings, url: str) -> OwnStore | None:
+    """Reuse a replaced source's store for its new role as a mirror of `owner`. On failure, warn and return None."""
     volumes = owner.volumes()
     if not url or any(url in store_owner.store_urls(volume) for volume in volumes):
-        why = f"the new owner uses {url}" if url else "it had no store"
+        reason = f"the new owner uses {url}" if url else "it had no store"
     else:
         try:
             with store_errors(f"{url} does not work"), closing(open_store(url)) as store:
                 mirror_store.require_no_other(store, volumes)
-            mirror_store.take_ownership(url, _title(made), volumes, adopt=True)
+            mirror_store.take_ownership(url, _title(settings), volumes, adopt=True)
         except ClientError as error:
-            why = str(error)
+            reason = str(error)
         else:
             say(f"the mirror keeps its copy of the data in {url}")
             return OwnStore(url)
-    set_store = command("mirror", "store", "STORE", made.listen)
-    say(f"warning: this site gets no copy of the data: {why}. Give it a store with: {set_store}")
+    set_store = command("mirror", "store", "STORE", settings.listen)
+    say(f"warning: this site gets no copy of the data: {reason}. Give it a store with: {set_store}")
     return None
 
 
 def _require_one_group(chosen: Collection[str]) -> None:
-    """Refuse a choice of volumes for a source with several Raft groups. The catalog's entries read the keys of any volume, so
-    such a mirror would compute other results than its source. Raises ClientError."""
+    """Raise ClientError if volumes were chosen, which a source with several Raft groups does not support.
+
+    The catalog's entries can read the keys of any volume, so a partial mirror would compute different results than its source.
+    """
     if chosen:
         raise ClientError(
             "a mirror with --volume cannot follow a cluster with several Raft groups. Create a mirror of all volumes; with "
@@ -136,57 +144,63 @@ def _require_one_group(chosen: Collection[str]) -> None:
         )
 
 
-def add_group(here: AdminClient, data: Path, made: NodeSettings, group: int, connect: Connect, progress: Progress) -> int:
-    """Give a running mirror a Raft group that it lacks, with the store of its first group, `here`. Returns the index. Raises
-    ClientError."""
-    standing = here.mirror_status()
-    if not standing.is_mirror or group == FIRST:
+def add_group(
+    first_group: AdminClient, data: Path, settings: NodeSettings, group: int, connect: Connect, progress: Progress
+) -> int:
+    """Add a missing Raft group to a running mirror, with the same store as `first_group`.
+
+    Returns the source's index at which the group begins. Raises ClientError.
+    """
+    status = first_group.mirror_status()
+    if not status.is_mirror or group == FIRST:
         raise ClientError("--group adds a further Raft group to a running mirror", exit_code=ExitCode.USAGE)
-    _require_one_group(standing.volumes)
-    plan = _Plan(standing.site, OwnStore(standing.store, tuple(standing.only_by_inode)) if standing.store else None)
-    with connect(standing.through or standing.source) as source:
-        _require_followable(client := source.of_group(group))
+    _require_one_group(status.volumes)
+    plan = _Plan(status.site, OwnStore(status.store, tuple(status.only_by_inode)) if status.store else None)
+    with connect(status.through or status.source) as source:
+        client = source.of_group(group)
+        _require_followable(client)
         return _create(
-            client, group_directory.path(data, group), group_directory.settings(made, group), connect, progress, plan
+            client, group_directory.path(data, group), group_directory.settings(settings, group), connect, progress, plan
         )
 
 
 def _require_followable(source: AdminClient) -> None:
     """Raise ClientError if the cluster cannot be a source: it is halted, replaced, or mirrors only some volumes."""
-    standing = source.mirror_status()
-    if standing.halted:
+    status = source.mirror_status()
+    if status.halted:
         raise ClientError(
-            f"the cluster in --source is a mirror that stopped following its source: {standing.trouble}. Give that source "
-            f"instead: {standing.source}"
+            f"the cluster in --source is a mirror that stopped following its source: {status.trouble}. Give that source "
+            f"instead: {status.source}"
         )
-    if standing.replaced_by:
+    if status.replaced_by:
         raise ClientError(
-            f"the cluster in --source was replaced; mirror its successor, with --source-admin {standing.replaced_by}",
+            f"the cluster in --source was replaced; mirror its successor, with --source-admin {status.replaced_by}",
             exit_code=ExitCode.USAGE,
         )
-    if standing.volumes:
+    if status.volumes:
         raise ClientError(
-            f"the cluster in --source is a mirror of only {', '.join(standing.volumes)}; give its source instead: "
-            f"{standing.source}",
+            f"the cluster in --source is a mirror of only {', '.join(status.volumes)}; give its source instead: "
+            f"{status.source}",
             exit_code=ExitCode.USAGE,
         )
 
 
-def _create(source: AdminClient, data: Path, made: NodeSettings, connect: Connect, progress: Progress, plan: _Plan) -> int:
+def _create(source: AdminClient, data: Path, settings: NodeSettings, connect: Connect, progress: Progress, plan: _Plan) -> int:
     """Create the mirror of one Raft group."""
-    standing, own, volumes = source.mirror_status(), plan.own, plan.volumes
+    status = source.mirror_status()
+    own, volumes = plan.own, plan.volumes
     addresses = [member.admin for member in source.members().members if member.admin]
     cluster = node_directory.begin_restore(data)
     newest = source.changelog_stat()
     with _owner(source, connect) as owner:
-        if made.tls is not None:
-            node_grant.add(owner, made.name)
+        if settings.tls is not None:
+            node_grant.add(owner, settings.name)
         report = changelog_pb2.ReportRequest(
             cluster=cluster,
-            admins=made.told_admin,
-            index=standing.index if standing.is_mirror else newest.last,
+            admins=settings.told_admin,
+            index=status.index if status.is_mirror else newest.last,
             now_ns=newest.now_ns,
-            node=NODE + made.name if made.tls is not None else "",
+            node=NODE + settings.name if settings.tls is not None else "",
             site=plan.site,
             announced=True,
             in_part=bool(volumes),
@@ -195,28 +209,31 @@ def _create(source: AdminClient, data: Path, made: NodeSettings, connect: Connec
         owner.report_mirror(report)
 
     def become_mirror(store: LayeredStore, header: ImageHeader) -> None:
-        here, found = ",".join(addresses), mirror.find(store)
-        if found is not None:
-            at = found._replace(through=here)
+        upstream = ",".join(addresses)
+        existing = mirror.find(store)
+        if existing is not None:
+            record = existing._replace(through=upstream)
         else:
-            at = mirror.Mirror(header.index, header.digest, machine.last_time(store), header.cluster_id, here)
-        keeps = mirror.MirrorStoreRecord(own.url, at.index, at.now_ns, only=own.only) if own is not None else None
-        store.put(keys.MIRROR, mirror.encode(at._replace(store=keeps, volumes=volumes, site=plan.site)))
-        _write_down(store)
+            record = mirror.Mirror(header.index, header.digest, machine.last_time(store), header.cluster_id, upstream)
+        store_record = (
+            mirror.MirrorStoreRecord(own.url, record.index, record.now_ns, only=own.only) if own is not None else None
+        )
+        store.put(keys.MIRROR, mirror.encode(record._replace(store=store_record, volumes=volumes, site=plan.site)))
+        _checkpoint(store)
         if volumes:
             for _ in keep_only(store, volumes):
-                _write_down(store)
+                _checkpoint(store)
             store.write_anew()
 
     file = data.with_name(f".{data.name}.image")
     try:
         download(source.save_image(), file, progress=progress)
-        return node_directory.restore(file, data, made, prepare=become_mirror).index
+        return node_directory.restore(file, data, settings, prepare=become_mirror).index
     finally:
         file.unlink(missing_ok=True)
 
 
-def _write_down(store: LayeredStore) -> None:
+def _checkpoint(store: LayeredStore) -> None:
     store.mark_applied(store.index_applied)
     store.checkpoint()
 
@@ -224,60 +241,63 @@ def _write_down(store: LayeredStore) -> None:
 @contextlib.contextmanager
 def _owner(source: AdminClient, connect: Connect) -> Iterator[AdminClient]:
     """A client for the cluster that owns the data: `source` itself, or the cluster that it mirrors. Raises ClientError."""
-    standing = source.mirror_status()
-    if not standing.is_mirror:
+    status = source.mirror_status()
+    if not status.is_mirror:
         yield source
         return
-    with connect(standing.source) as owner:
+    with connect(status.source) as owner:
         yield owner
 
 
 def renew(
     source: AdminClient,
     data: Path,
-    made: NodeSettings,
+    settings: NodeSettings,
     connect: Connect,
     progress: Progress = silent,
     own: OwnStore | None = None,
     chosen: Collection[str] = (),
 ) -> Renewed:
-    """Create the mirror in place of a directory in use, and return the old directory's new path. A mirror keeps its store and
-    volumes unless others are given. Raises ClientError; may be repeated."""
+    """Rebuild the mirror in place of a directory that is in use, and rename the old directory.
+
+    An existing mirror keeps its store and volumes unless others are given. Raises ClientError. Safe to retry.
+    """
     data = data.absolute()
     if not data.is_dir() or data.is_symlink() or os.path.ismount(data):
         raise ClientError(
             f"{data} cannot be renamed, because it is a link, a mount point or not a directory", exit_code=ExitCode.USAGE
         )
     node_directory.require_original(data, "Rebuilding it would let the source delete data that the original mirror needs")
-    before = {group: node_directory.cluster_id(place) for group, place in group_directory.chosen(data, None).items()}
-    fresh = data.with_name(f"{data.name}.new")
-    if fresh.exists():
-        if not fresh.is_dir() or (any(fresh.iterdir()) and not (fresh / node_directory.UNFINISHED_NAME).exists()):
-            raise ClientError(f"{fresh} exists; rename or remove it, and repeat the command")
-        shutil.rmtree(fresh)
-    with failing_as(f"cannot create {fresh}"):
-        fresh.mkdir(0o700)  # at once, because in a shared directory another user could take the name
-    was = node_directory.mirrored(data)
-    if own is None and was is not None and was.store is not None:
-        own = OwnStore(was.store.url, was.store.only, adopt=True)
-    if not chosen and was is not None:
-        chosen = [volume.name for volume in source.volumes() if volume.id in was.volumes]
-    index = create(source, fresh, made, connect, progress, own, chosen)
-    for place in (data, *local_plan.group_servers(data)):
-        stop(place)
+    old_ids = {group: node_directory.cluster_id(group_data) for group, group_data in group_directory.chosen(data, None).items()}
+    new_data = data.with_name(f"{data.name}.new")
+    if new_data.exists():
+        if not new_data.is_dir() or (any(new_data.iterdir()) and not (new_data / node_directory.UNFINISHED_NAME).exists()):
+            raise ClientError(f"{new_data} exists; rename or remove it, and repeat the command")
+        shutil.rmtree(new_data)
+    with failing_as(f"cannot create {new_data}"):
+        new_data.mkdir(0o700)  # create it immediately: in a shared directory, another user could take the name
+    old_mirror = node_directory.mirrored(data)
+    if own is None and old_mirror is not None and old_mirror.store is not None:
+        own = OwnStore(old_mirror.store.url, old_mirror.store.only, adopt=True)
+    if not chosen and old_mirror is not None:
+        chosen = [volume.name for volume in source.volumes() if volume.id in old_mirror.volumes]
+    index = create(source, new_data, settings, connect, progress, own, chosen)
+    for server_data in (data, *local_plan.group_servers(data)):
+        stop(server_data)
     aside = _free_name(data)
     link_guard.move_aside(data, aside)
-    os.rename(fresh, data)
+    os.rename(new_data, data)
     sync_directory(data.parent, strict=True)
     with _owner(source, connect) as owner:
         for group, client in owner.each_group().items():
             try:
-                if before.get(group):
-                    client.forget_mirror(before[group], missing_ok=True)
+                if old_ids.get(group):
+                    client.forget_mirror(old_ids[group], missing_ok=True)
             except ClientError as error:
                 if error.errno != errno.EACCES:
                     raise
-                say(f"the source still keeps data for the old mirror; ask for: {command('mirror', 'forget', before[group])}")
+                forget = command("mirror", "forget", old_ids[group])
+                say(f"the source still keeps data for the old mirror; ask its administrator to run: {forget}")
     return Renewed(index, aside)
 
 
@@ -289,8 +309,8 @@ def stop(data: Path) -> None:
     try:
         processes.end([lock])
     except PermissionError as error:
-        why = f"the server on {data} (process {pid}) belongs to another user; stop it, and repeat the command"
-        raise ClientError(why, exit_code=ExitCode.DENIED) from error
+        message = f"the server on {data} (process {pid}) belongs to another user; stop it, and repeat the command"
+        raise ClientError(message, exit_code=ExitCode.DENIED) from error
     if processes.holder(lock) is not None:  # the server was started again
         raise ClientError(f"the server on {data} (process {pid}) does not stop; stop it, and repeat the command")
 

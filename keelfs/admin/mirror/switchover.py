@@ -2,7 +2,7 @@
 
     1. Check all Raft groups and all stores, before anything changes.
     2. Let the source hand over each group (metaserver/mirror/switchover.py). The volumes then write to the new owner's store,
-       and read from the former one what it lacks.
+       and fall back to the former owner's store for objects that it lacks.
     3. Move the ownership records and the backups.
     4. Copy what is only in the former owner's stores, as at the end of a move to another store (stores/moving.py).
     5. Wait until the former owner has everything too.
@@ -41,7 +41,7 @@ _POLL_S: Final = 0.2
 
 
 def other_site(client: AdminClient) -> str:
-    """The admin addresses of the cluster that hands its data over to this one, or has done so. Raises ClientError."""
+    """Return the admin addresses of the other cluster in a switchover to this cluster, planned or done. Raises ClientError."""
     status = client.mirror_status()
     if status.handing_over:
         raise ClientError(status.unfinished)
@@ -51,21 +51,22 @@ def other_site(client: AdminClient) -> str:
 
 
 def site_store(client: AdminClient) -> str:
-    """The store that an owner keeps when it becomes a mirror: that of its first volume. Empty if it has no volumes."""
-    return next((_settings(volume).store_url for volume in sorted(_live(client), key=lambda volume: volume.id)), "")
+    """Return the store that an owner keeps when it becomes a mirror: its first volume's store, or "" without volumes."""
+    return next((_settings(volume).store_url for volume in sorted(_live_volumes(client), key=lambda volume: volume.id)), "")
 
 
 class Switchover:
-    """Makes `new` the owner, and `old` its mirror. Each wait for them lasts up to `wait_s`. All methods raise ClientError."""
+    """Makes `new` the owner, and `old` its mirror. Each step is retried for up to `wait_s`. All methods raise ClientError."""
 
     def __init__(self, old: AdminClient, new: AdminClient, wait_s: float) -> None:
         self._old, self._new, self._wait_s = old, new, wait_s
         try:
-            before_swap = site_store(old)  # first, because the servers may be completing an earlier attempt
+            # Read this before `former_store`, because the servers may be completing an earlier attempt right now.
+            before_swap = site_store(old)
         except ClientError as error:
             if error.exit_code != ExitCode.UNAVAILABLE:
                 raise
-            advice = "A switchover needs both sites. If one is lost, `keelfs status` at the other says how to go on"
+            advice = "A switchover needs both sites. If one is lost, `keelfs status` at the other says how to proceed"
             raise ClientError(f"{error}\n{advice}", exit_code=error.exit_code) from error
         self.old_store: Final = new.mirror_status().former_store or before_swap
 
@@ -75,7 +76,7 @@ class Switchover:
         if FIRST in pending:
             self._check_site()
         for group in pending:
-            self._insist(group, partial(self._hand_over, check_only=True))
+            self._retry(group, partial(self._hand_over, check_only=True))
         return bool(pending)
 
     def run(self) -> Copied:
@@ -90,10 +91,11 @@ class Switchover:
     def _check_site(self) -> None:
         if not self.old_store:
             raise ClientError("the source has no volume, and so no store; create a volume first")
-        if gap := next(mirrored_groups.gaps(mirrored_groups.standings(self._new)), ""):
+        if gap := next(mirrored_groups.gaps(mirrored_groups.group_statuses(self._new)), ""):
             raise ClientError(gap)
         self._new.changelog_stat()  # fails if the mirror keeps no changelog, which its source needs to follow it
-        new_store, volumes = self._new.mirror_status().store, _live(self._old)
+        new_store = self._new.mirror_status().store
+        volumes = _live_volumes(self._old)
         urls = {_settings(volume).store_url for volume in volumes}
         for url in urls | {mirror.store_at(new_store, volume.settings_json) for volume in volumes if new_store}:
             with _opened(url) as store:
@@ -102,19 +104,25 @@ class Switchover:
                     mirror_store.require_no_other(store, volumes)
 
     def _keep_for_backups(self) -> None:
-        """Mark the objects that backups from before a restore or a recovery need. No snapshot has them, so the former owner
-        would remove them as garbage."""
-        archive, is_known, urls = self._old.backup_settings().archive, True, set()
-        for volume in _live(self._old) if archive else ():
-            below, settings = volume.next_slice, _settings(volume)
+        """Mark the objects that are needed by backups from before a restore or a recovery.
+
+        No snapshot refers to them, so the former owner would otherwise delete them as garbage.
+        """
+        archive = self._old.backup_settings().archive
+        can_query = True
+        urls = set()
+        for volume in _live_volumes(self._old) if archive else ():
+            slice_limit = volume.next_slice
+            settings = _settings(volume)
             try:
-                below = self._old.kept_for_backups(volume.name) if is_known else below
-            except ClientError:  # failing backups may be the reason for the switchover, and each call would wait for them
-                is_known = False
-            for prefix in store_owner.owned_prefixes(volume) if below else ():
+                slice_limit = self._old.kept_for_backups(volume.name) if can_query else slice_limit
+            # Stop asking: failing backups may be the reason for the switchover, and every call would wait for them.
+            except ClientError:
+                can_query = False
+            for prefix in store_owner.owned_prefixes(volume) if slice_limit else ():
                 is_own = prefix == settings.objects(volume.name).prefix
                 with _opened(settings.store_url) as store:
-                    sharing.declare(store, prefix, archive, below - 1 if is_own else sharing.EVERY_SLICE)
+                    sharing.declare(store, prefix, archive, slice_limit - 1 if is_own else sharing.EVERY_SLICE)
                 urls.add(settings.store_url)
         for url in sorted(urls):
             say(f"{url} keeps the data that the former backups may need, until you delete them")
@@ -123,20 +131,22 @@ class Switchover:
         if _is_source(self._old):
             self._keep_for_backups()
         for record in self._old.groups(at_leader=True) if _is_source(self._old) else ():
-            if record.nodes:  # the new owner has nodes with other names
+            if record.nodes:  # the new owner's nodes have different names
                 self._old.set_group(record.number, draining=record.draining)
                 say(f"Raft group {record.number} now runs on all nodes, instead of only {', '.join(record.nodes)}")
-        for group in self._new.each_group():  # the first comes first, because the others copy its catalog
-            self._insist(group, self._hand_over)
-            self._insist(group, _require_swapped)
+        for group in self._new.each_group():  # start with the first group, because the others copy its catalog
+            self._retry(group, self._hand_over)
+            self._retry(group, _require_swapped)
 
     def _hand_over(self, old: AdminClient, new: AdminClient, *, check_only: bool = False) -> None:
         if _is_source(old):
-            heir, site = new.members().cluster_id, self._old.members().cluster_id
-            old.hand_over(changelog_pb2.HandOverRequest(cluster=heir, store=self.old_store, site=site, check_only=check_only))
+            successor, site = new.members().cluster_id, self._old.members().cluster_id
+            old.hand_over(
+                changelog_pb2.HandOverRequest(cluster=successor, store=self.old_store, site=site, check_only=check_only)
+            )
 
     def swap_stores(self) -> None:
-        """Record in the stores of both sites who uses them now."""
+        """Update the ownership records in the stores of both sites."""
         former_owner = f"cluster {self._old.members().cluster_id}"
         for volume in self._unfinished():
             with _opened(_settings(volume).store_url) as store:
@@ -151,11 +161,14 @@ class Switchover:
         if (settings := self._new.backup_settings()).intended_store:
             backup_setup.change(self._new, settings.intended_store, settings.secret, say)
             say(f"the backups go to {settings.intended_store} now, with the same recovery key")
-        elif failures := store_owner.update_records(self._new):  # an earlier attempt may have ended before this
+        elif failures := store_owner.update_records(self._new):  # an earlier attempt may have stopped before this step
             raise ClientError(failures[0])
 
     def copy_rest(self) -> Copied:
-        """Let the mounts commit what they have uploaded to the former owner's stores, copy it, and stop reading from those."""
+        """Copy the remaining data from the former owner's stores, and stop reading from them.
+
+        Mounts first get time to commit the data that they have already uploaded there.
+        """
         if not (volumes := self._unfinished()):
             return Copied()
         mounted = {session.volume for client in self._new.each_group().values() for session in client.status().sessions}
@@ -177,24 +190,24 @@ class Switchover:
     def await_protection(self) -> None:
         """Wait until the new owner's backups and the former owner's store have everything up to now."""
         for group, client in self._new.each_group().items():
-            self._insist(group, partial(_require_protected, index=client.changelog_stat().last))
+            self._retry(group, partial(_require_protected, index=client.changelog_stat().last))
             if self._new.backup_settings().store:
                 client.flush_backups()
 
     def _unfinished(self) -> list[admin_pb2.Volume]:
         """The volumes that still read from the former owner's stores."""
-        self._insist(FIRST, _require_at_rest)
-        return [volume for volume in _live(self._new) if mirror.reads_from(self.old_store, volume.settings_json)]
+        self._retry(FIRST, _require_no_moves)
+        return [volume for volume in _live_volumes(self._new) if mirror.reads_from(self.old_store, volume.settings_json)]
 
-    def _insist(self, group: int, step: Callable[[AdminClient, AdminClient], None]) -> None:
-        """Run a step with a Raft group of both clusters, and repeat it while its error may pass, as in an election."""
-        until_s = time.monotonic() + self._wait_s
+    def _retry(self, group: int, step: Callable[[AdminClient, AdminClient], None]) -> None:
+        """Run `step` on one Raft group of both clusters, and retry it after transient errors, such as during an election."""
+        deadline_s = time.monotonic() + self._wait_s
         while True:
             try:
                 with groups.named(group, self._new.each_group()):
                     return step(self._old.of_group(group), self._new.of_group(group))
             except ClientError as error:
-                if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > until_s:
+                if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > deadline_s:
                     raise
             time.sleep(_POLL_S)
 
@@ -204,28 +217,28 @@ def _is_source(client: AdminClient) -> bool:
     return not (status.is_mirror or status.handing_over)
 
 
-def _not_yet(why: str) -> ClientError:
-    return ClientError(why, exit_code=ExitCode.UNAVAILABLE, errno=errno.EAGAIN)
+def _transient_error(reason: str) -> ClientError:
+    return ClientError(reason, exit_code=ExitCode.UNAVAILABLE, errno=errno.EAGAIN)
 
 
 def _require_swapped(old: AdminClient, new: AdminClient) -> None:
     if (status := new.mirror_status()).is_mirror or not status.former_store:
-        raise _not_yet(f"the mirror has not taken over: {status.trouble or 'it is still catching up'}")
+        raise _transient_error(f"the mirror has not taken over: {status.trouble or 'it is still catching up'}")
     if (status := old.mirror_status()).source_cluster != new.members().cluster_id:
-        raise _not_yet(f"the former owner does not follow the new one: {status.trouble or status.unfinished}")
+        raise _transient_error(f"the former owner does not follow the new one: {status.trouble or status.unfinished}")
 
 
-def _require_at_rest(_: AdminClient, new: AdminClient) -> None:
-    if astray := census.take(new.each_group()).astray:
-        raise _not_yet(f"volume {min(astray)} is moving between Raft groups")
+def _require_no_moves(_: AdminClient, new: AdminClient) -> None:
+    if moving_volumes := census.take(new.each_group()).astray:
+        raise _transient_error(f"volume {min(moving_volumes)} is moving between Raft groups")
 
 
 def _require_protected(old: AdminClient, new: AdminClient, *, index: int) -> None:
     status = old.mirror_status()
-    if why := new.mirror_status().unfinished:
-        raise _not_yet(why)
-    if (why := status.trouble or status.data_trouble) or status.lost_blocks or status.data_index < index:
-        raise _not_yet(f"the former owner does not have all data yet: {why or 'see `keelfs mirror status` there'}")
+    if reason := new.mirror_status().unfinished:
+        raise _transient_error(reason)
+    if (reason := status.trouble or status.data_trouble) or status.lost_blocks or status.data_index < index:
+        raise _transient_error(f"the former owner does not have all data yet: {reason or 'see `keelfs mirror status` there'}")
 
 
 def _copy(volumes: list[admin_pb2.Volume], client: AdminClient) -> Copied:
@@ -234,7 +247,7 @@ def _copy(volumes: list[admin_pb2.Volume], client: AdminClient) -> Copied:
         return copier.once()
 
 
-def _live(client: AdminClient) -> list[admin_pb2.Volume]:
+def _live_volumes(client: AdminClient) -> list[admin_pb2.Volume]:
     return [volume for volume in client.volumes() if not (volume.destroyed or volume.loading or volume.outdated)]
 
 

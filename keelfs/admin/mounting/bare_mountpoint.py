@@ -1,4 +1,4 @@
-"""Keeps programs from writing into a mountpoint while its mount waits for the servers. The mount would hide their files."""
+"""Keeps programs from writing into a mountpoint while the mount waits for the servers, as it would hide their files."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ _FLAGS: Final = struct.Struct("I4x")
 
 @contextlib.contextmanager
 def immutable(path: str) -> Iterator[bool]:
-    """Make a directory immutable, as `chattr +i` does, and yield whether that has worked. It needs root, and a file system
-    with that flag. If this process is killed, the flag stays; it does not hinder a later mount."""
+    """Make a directory immutable, as `chattr +i` does, and yield whether that succeeded.
+
+    This needs root, and a file system that supports the flag. If this process is killed, the flag stays set, which does not
+    prevent a later mount.
+    """
     with contextlib.ExitStack() as stack:
         is_set = False
         with contextlib.suppress(OSError):
             if mounted_at(path) is None and not os.path.ismount(path):
                 fd = stack.enter_context(open_fd(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
-                before = fcntl.ioctl(fd, _GETFLAGS, bytes(_FLAGS.size))
-                fcntl.ioctl(fd, _SETFLAGS, _FLAGS.pack(_FLAGS.unpack(before)[0] | IMMUTABLE_FL))
-                stack.callback(fcntl.ioctl, fd, _SETFLAGS, before)
+                old_flags = fcntl.ioctl(fd, _GETFLAGS, bytes(_FLAGS.size))
+                fcntl.ioctl(fd, _SETFLAGS, _FLAGS.pack(_FLAGS.unpack(old_flags)[0] | IMMUTABLE_FL))
+                stack.callback(fcntl.ioctl, fd, _SETFLAGS, old_flags)
                 is_set = True
         yield is_set

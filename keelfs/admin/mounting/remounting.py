@@ -1,4 +1,4 @@
-"""`mount -o remount`: changes the options that the kernel alone enforces. The mount's process keeps its own."""
+"""`mount -o remount`: changes the options that only the kernel enforces. Those of the mount process stay unchanged."""
 
 from __future__ import annotations
 
@@ -18,27 +18,36 @@ from keelfs.fuseclient.mount import OPTIONS
 
 #: The options that any remount can turn on. `rw` also needs a process that was started for writing.
 _CHANGEABLE: Final = frozenset(("ro", "nosuid", "dev", "nodev", "exec", "noexec", "symfollow", "nosymfollow"))
-#: The table of mounts shows these by the absence of their opposites.
+#: The mount table does not list these options. They apply unless their opposite is listed.
 _IMPLIED: Final = ("suid", "dev", "async", "diratime", "strictatime")
 
 
 def remount(path: str, options: Sequence[str]) -> None:
-    """Apply these options to a mount, and keep its others. After `ro`, all changes are durable. Raises ClientError."""
-    found = mounted_at(path)
-    if found is None or found.fstype != FS_TYPE:
+    """Apply `options` to a mount, keeping its other options. After `ro`, all changes are durable. Raises ClientError."""
+    mount = mounted_at(path)
+    if mount is None or mount.fstype != FS_TYPE:
         raise ClientError(f"{path} is not a KeelFS mount", exit_code=ExitCode.USAGE)
-    now: dict[str, Any] = dict(OPTIONS[one] for one in (*_IMPLIED, *found.options) if one in OPTIONS)
-    last = {OPTIONS[one][0]: one for one in options if one in OPTIONS}.values()  # of `ro,rw`, the later one counts
-    changes = [one for one in last if OPTIONS[one] not in now.items()]
+    current: dict[str, Any] = dict(OPTIONS[option] for option in (*_IMPLIED, *mount.options) if option in OPTIONS)
+    # Of conflicting options such as `ro,rw`, the last one wins.
+    requested = {OPTIONS[option][0]: option for option in options if option in OPTIONS}.values()
+    changes = [option for option in requested if OPTIONS[option] not in current.items()]
     possible = _CHANGEABLE | {"rw"} if MountRecord(Path(path)).writes() else _CHANGEABLE
-    if refused := [one for one in changes if one not in possible and (OPTIONS[one][0] in now or one == "dirsync")]:
+    refused = [
+        option for option in changes if option not in possible and (OPTIONS[option][0] in current or option == "dirsync")
+    ]
+    if refused:
         raise ClientError(f"a remount cannot turn on {', '.join(refused)} for {path}; unmount it, and mount it again")
-    wanted = kernel_mount.MountOptions(**now | dict(OPTIONS[one] for one in changes))
-    kernel_mount.remount(path, wanted)
-    # No error, because mount(8) adds all options from fstab.
-    unapplied = [one for one in options if one not in (*possible, *found.options) and (one in changes or one not in OPTIONS)]
+    new_options = kernel_mount.MountOptions(**current | dict(OPTIONS[option] for option in changes))
+    kernel_mount.remount(path, new_options)
+    # Options that cannot be applied are not an error, because mount(8) passes all options from fstab.
+    unapplied = [
+        option
+        for option in options
+        if option not in (*possible, *mount.options) and (option in changes or option not in OPTIONS)
+    ]
     if unapplied:
-        say(f"a remount does not change {', '.join(one.partition('=')[0] for one in unapplied)}")
-    if wanted.read_only:  # also if it was before: an earlier remount may have been killed while it waited
+        say(f"a remount does not change {', '.join(option.partition('=')[0] for option in unapplied)}")
+    # Sync even if the mount was already read-only, because an earlier remount may have been killed while it waited.
+    if new_options.read_only:
         with failing_as(f"{path} is read-only now, but not all changes were stored"), open_fd(path, os.O_RDONLY) as fd:
             os.fsync(fd)

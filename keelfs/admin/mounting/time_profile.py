@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class TimeUsage:
-    """The time that some requests took. The sums can exceed the span. docs/reference/json.md explains the fields."""
+    """The time that a set of requests took. Sums can exceed the sampled span. docs/reference/json.md explains the fields."""
 
     count: int
     samples: int
@@ -29,29 +29,37 @@ class TimeUsage:
 
 
 def usage_of(operations: Sequence[LoggedOperation], since_ns: int) -> TimeUsage:
-    """Sum up the operations' times. Of a request that began earlier, only the time from `since_ns` on counts."""
+    """Sum up the operations' times. For a request that began before `since_ns`, only the time since then counts."""
     count = waiting = 0
-    whole_s = time_s = meta_s = store_s = lock_s = max_s = 0.0
-    for one in operations:
-        early_s = (since_ns - one.time_ns) / 1e9
-        factor = one.weight * (1 - early_s / max(one.duration_s, early_s) if early_s > 0 else 1)
-        count += one.weight
-        waiting += one.result == "waiting"
-        whole_s += one.weight * one.duration_s
-        time_s += factor * one.duration_s
-        meta_s += factor * one.meta_s
-        store_s += factor * one.store_s
-        lock_s += factor * one.duration_s if one.operation == "setlkw" else 0.0
-        max_s = max(max_s, one.duration_s)
-    times = (time_s, meta_s, store_s, lock_s, max(0.0, time_s - meta_s - store_s - lock_s), whole_s / max(count, 1), max_s)
-    return TimeUsage(count, len(operations), waiting, *(round(one, 7) for one in times))
+    total_duration_s = time_s = meta_s = store_s = lock_s = max_s = 0.0
+    for op in operations:
+        early_s = (since_ns - op.time_ns) / 1e9
+        factor = op.weight * (1 - early_s / max(op.duration_s, early_s) if early_s > 0 else 1)
+        count += op.weight
+        waiting += op.result == "waiting"
+        total_duration_s += op.weight * op.duration_s
+        time_s += factor * op.duration_s
+        meta_s += factor * op.meta_s
+        store_s += factor * op.store_s
+        lock_s += factor * op.duration_s if op.operation == "setlkw" else 0.0
+        max_s = max(max_s, op.duration_s)
+    times = (
+        time_s,
+        meta_s,
+        store_s,
+        lock_s,
+        max(0.0, time_s - meta_s - store_s - lock_s),
+        total_duration_s / max(count, 1),
+        max_s,
+    )
+    return TimeUsage(count, len(operations), waiting, *(round(seconds, 7) for seconds in times))
 
 
 def ranking(
     operations: Iterable[LoggedOperation], since_ns: int, key: Callable[[LoggedOperation], str]
 ) -> list[tuple[str, TimeUsage]]:
-    """The usage of each key, most time first."""
+    """Group the operations by `key`, and return each group's usage, sorted by descending time."""
     groups: dict[str, list[LoggedOperation]] = defaultdict(list)
-    for one in operations:
-        groups[key(one)].append(one)
+    for op in operations:
+        groups[key(op)].append(op)
     return sorted(((name, usage_of(group, since_ns)) for name, group in groups.items()), key=lambda row: -row[1].time_s)

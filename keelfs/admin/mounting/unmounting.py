@@ -1,7 +1,8 @@
 """Unmounting, and waiting until all written data has been stored.
 
-The wait ends when the mount's process exits; when it has stored everything but goes on, because another mount namespace has a
-copy of the mount; or when there is no progress, because a server is away. No path on a mount is accessed here: that could hang.
+The wait ends when the mount's process exits; when it has stored everything but keeps running, because another mount namespace
+has a copy of the mount; or when it makes no progress, because a server is unreachable. No path on a mount is accessed here,
+because that could hang.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from keelfs.fuseclient.kernel.mount import unmount
 from keelfs.fuseclient.storing_status import listing_of
 
 NOTICE_S: Final = 2.0
-STALLED_S: Final = 20.0  # without progress
-END_S: Final = 30.0  # for the process to exit when everything is stored
+STALLED_S: Final = 20.0  # how long to wait without progress
+END_S: Final = 30.0  # how long to wait for the process to exit once everything is stored
 
 
 class StoringReport(NamedTuple):
@@ -47,41 +48,43 @@ class StoringReport(NamedTuple):
 
 
 def holders(device: str) -> list[str]:
-    """Where a device (major:minor) is still mounted: the paths in this mount namespace, and a process of each other one.
-    Namespaces that this user may not inspect are missing."""
-    here = os.readlink("/proc/self/ns/mnt")
-    found = {here: ", ".join(_places(Path("/proc/self"), device))}
+    """Describe where a device (major:minor) is still mounted.
+
+    Lists the paths in this mount namespace, and one path and process for each other namespace that this user may inspect.
+    """
+    own_namespace = os.readlink("/proc/self/ns/mnt")
+    by_namespace = {own_namespace: ", ".join(_mountpoints(Path("/proc/self"), device))}
     for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+        with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
             namespace = os.readlink(process / "ns/mnt")
-            if namespace not in found:
+            if namespace not in by_namespace:
                 name = (process / "comm").read_text(errors="replace").strip()
-                places = _places(process, device)
-                found[namespace] = f"{places[0]} of process {process.name} ({name})" if places else ""
-    return [text for text in found.values() if text]
+                paths = _mountpoints(process, device)
+                by_namespace[namespace] = f"{paths[0]} of process {process.name} ({name})" if paths else ""
+    return [text for text in by_namespace.values() if text]
 
 
-def _places(process: Path, device: str) -> list[str]:
-    return [one.path for one in mounts(process / "mountinfo") if one.device == device]
+def _mountpoints(process: Path, device: str) -> list[str]:
+    return [mount.path for mount in mounts(process / "mountinfo") if mount.device == device]
 
 
 def unmount_and_store(mountpoint: Path, *, lazy: bool = False) -> None:
     """Unmount an absolute path, and unless `lazy`, wait until all written data is stored. Raises ClientError."""
-    found = mounted_at(str(mountpoint))
-    if found is None or found.fstype != FS_TYPE:
+    mount = mounted_at(str(mountpoint))
+    if mount is None or mount.fstype != FS_TYPE:
         raise ClientError(f"{mountpoint} is not a KeelFS mount", exit_code=ExitCode.USAGE)
     record = MountRecord(mountpoint)
     pid = record.pid()
     unmount(mountpoint, lazy=lazy, dead=record.is_abandoned())
     if pid is not None and not lazy:
         try:
-            wait_until_stored(pid, mountpoint, found.device)
+            wait_until_stored(pid, mountpoint, mount.device)
             require_clean_end(pid, mountpoint)
         finally:
-            _name_set_aside(mountpoint)
+            _report_set_aside_files(mountpoint)
 
 
-def _name_set_aside(mountpoint: Path) -> None:
+def _report_set_aside_files(mountpoint: Path) -> None:
     listing = listing_of(socket_path(mountpoint))
     with contextlib.suppress(OSError):
         for line in listing.read_text(errors="replace").splitlines():
@@ -90,9 +93,9 @@ def _name_set_aside(mountpoint: Path) -> None:
 
 
 def require_clean_end(pid: int, mountpoint: Path) -> None:
-    """Raise ClientError if the mount's process has ended without storing everything."""
+    """Raise ClientError if the mount's process has exited without storing everything."""
     if MountRecord(mountpoint).is_left_by(pid):
-        raise _lost(mountpoint)
+        raise _data_loss_error(mountpoint)
 
 
 def wait_until_stored(pid: int, mountpoint: Path, device: str) -> None:
@@ -101,63 +104,68 @@ def wait_until_stored(pid: int, mountpoint: Path, device: str) -> None:
         process = pidfd_open(pid)
     except ProcessLookupError:
         return
-    with os.fdopen(process, "rb") as watched:
-        if _ends(watched.fileno(), NOTICE_S):
+    with os.fdopen(process, "rb") as pidfd:
+        if _exits_within(pidfd.fileno(), NOTICE_S):
             return
         say(f"{mountpoint} is unmounted; waiting until all written data is stored ...")
         last = None
-        began = moved = time.monotonic()
+        started_s = last_progress_s = time.monotonic()
         for status in _statuses(mountpoint):
             now = time.monotonic()
             if last is None or status.bytes < last.bytes or status.files < last.files:
-                moved = now
+                last_progress_s = now
             last = status
             if status.lost:
-                raise _lost(mountpoint)
-            if status.stored or _ends(watched.fileno(), 0):
+                raise _data_loss_error(mountpoint)
+            if status.stored or _exits_within(pidfd.fileno(), 0):
                 break
-            if status.failed or now - moved > STALLED_S:
-                raise _not_stored(pid, mountpoint, status)
-        if last is not None and last.stored and not _ends(watched.fileno(), NOTICE_S) and _held(pid, mountpoint, device):
+            if status.failed or now - last_progress_s > STALLED_S:
+                raise _not_stored_error(pid, mountpoint, status)
+        if (
+            last is not None
+            and last.stored
+            and not _exits_within(pidfd.fileno(), NOTICE_S)
+            and _is_mounted_elsewhere(pid, mountpoint, device)
+        ):
             return
-        if not _ends(watched.fileno(), END_S):
-            raise _still_there(pid, mountpoint, last, time.monotonic() - began)
+        if not _exits_within(pidfd.fileno(), END_S):
+            raise _still_running_error(pid, mountpoint, last, time.monotonic() - started_s)
 
 
-def _ends(process: int, timeout_s: float) -> bool:
+def _exits_within(process: int, timeout_s: float) -> bool:
     return bool(select.select([process], [], [], timeout_s)[0])
 
 
 def _statuses(mountpoint: Path) -> Iterator[StoringReport]:
-    """The status reports of the mount, until the last one. Empty when it does not answer."""
-    with contextlib.suppress(OSError, ValueError, TypeError), socket.socket(socket.AF_UNIX) as line:
-        line.settimeout(STALLED_S)
-        line.connect(str(socket_path(mountpoint)))
-        with line.makefile("rb") as said:
-            for text in said:
+    """Yield the mount's status reports until it closes the socket. Yields nothing if the mount does not respond."""
+    with contextlib.suppress(OSError, ValueError, TypeError), socket.socket(socket.AF_UNIX) as sock:
+        sock.settimeout(STALLED_S)
+        sock.connect(str(socket_path(mountpoint)))
+        with sock.makefile("rb") as reader:
+            for text in reader:
                 yield StoringReport(**json.loads(text))
 
 
-def _held(pid: int, mountpoint: Path, device: str) -> bool:
-    """Whether the process continues for other mounts of the volume. Tells the user which."""
-    found = holders(device)
-    if found:
-        say(f"all data is stored; process {pid} continues, because the volume is still mounted on {'; '.join(found)}")
-    return bool(found)
+def _is_mounted_elsewhere(pid: int, mountpoint: Path, device: str) -> bool:
+    """Return whether other mounts of the volume keep the process running, and if so, list them for the user."""
+    locations = holders(device)
+    if locations:
+        say(f"all data is stored; process {pid} continues, because the volume is still mounted on {'; '.join(locations)}")
+    return bool(locations)
 
 
-def _not_stored(pid: int, mountpoint: Path, status: StoringReport) -> ClientError:
-    why = "the object store accepts no data" if status.connected else "the metadata service does not answer"
+def _not_stored_error(pid: int, mountpoint: Path, status: StoringReport) -> ClientError:
+    reason = "the object store accepts no data" if status.connected else "the metadata service does not answer"
     files = counted(status.files, "file is", "files are")
-    what = f"{size_text(status.bytes)} in {files}" if status.files else "the last changes are"
+    subject = f"{size_text(status.bytes)} in {files}" if status.files else "the last changes are"
     return ClientError(
-        f"{mountpoint} is unmounted, but {what} not stored, because {why}. Process {pid} keeps "
+        f"{mountpoint} is unmounted, but {subject} not stored, because {reason}. Process {pid} keeps "
         f"the data and retries: do not kill it{_log_hint(mountpoint)}",
         exit_code=ExitCode.PARTIAL,
     )
 
 
-def _lost(mountpoint: Path) -> ClientError:
+def _data_loss_error(mountpoint: Path) -> ClientError:
     return ClientError(
         f"{mountpoint} is unmounted, but its process was killed, set files aside, or could not store everything. "
         f"Mount the volume again and check the files that were not synced{_log_hint(mountpoint)}",
@@ -165,10 +173,10 @@ def _lost(mountpoint: Path) -> ClientError:
     )
 
 
-def _still_there(pid: int, mountpoint: Path, status: StoringReport | None, waited_s: float) -> ClientError:
+def _still_running_error(pid: int, mountpoint: Path, status: StoringReport | None, waited_s: float) -> ClientError:
     stored = ", although all data is stored" if status is not None and status.stored else ""
     return ClientError(
-        f"{mountpoint} is unmounted, but process {pid} has not ended after {waited_s:.0f} s{stored}{_log_hint(mountpoint)}",
+        f"{mountpoint} is unmounted, but process {pid} has not exited after {waited_s:.0f} s{stored}{_log_hint(mountpoint)}",
         exit_code=ExitCode.PARTIAL,
     )
 

@@ -17,7 +17,7 @@ _ANSWER_BYTES: Final = 64 << 10
 
 
 def upgrade_mount(mountpoint: Path) -> str:
-    """Return when the new release serves, with a line for the user. Raises ClientError."""
+    """Upgrade a mount, wait until the new release serves it, and return a message for the user. Raises ClientError."""
     record = MountRecord(mountpoint)
     directory = record.state_dir()
     if record.pid() is None:
@@ -28,13 +28,13 @@ def upgrade_mount(mountpoint: Path) -> str:
             exit_code=ExitCode.USAGE,
         )
     try:
-        with descriptors.connect(directory / descriptors.CONTROL_SOCKET, _WAIT_S) as line, line.makefile("rb") as said:
-            line.sendall(descriptors.UPGRADE)
-            answer = said.read(_ANSWER_BYTES)
+        with descriptors.connect(directory / descriptors.CONTROL_SOCKET, _WAIT_S) as sock, sock.makefile("rb") as reader:
+            sock.sendall(descriptors.UPGRADE)
+            answer = reader.read(_ANSWER_BYTES)
     except OSError as error:
         raise ClientError(f"the holder of {mountpoint} does not answer: {error.strerror or error}; see its log") from error
     if answer != READY:
-        why = answer.decode("utf-8", "replace") or "it exited without a reason; see the mount's log"
-        raise ClientError(f"the installed release did not start, so the old one still serves {mountpoint}: {why}")
+        reason = answer.decode("utf-8", "replace") or "it exited without a reason; see the mount's log"
+        raise ClientError(f"the installed release did not start, so the old one still serves {mountpoint}: {reason}")
     status = read_status(directory)
     return f"keelfs {status.version if status is not None else '?'} serves {mountpoint} now (process {record.pid()})"

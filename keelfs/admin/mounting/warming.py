@@ -22,26 +22,26 @@ from keelfs.client.warmup.requests import PIECE_BYTES, CacheAction, CachedBytes
 from keelfs.config.target import keelfs_mounts, located, model_folders
 
 _FAILURES_MAX: Final = 100
-#: A thread takes neighbouring small files together, so that the threads wait for different packs.
+#: Neighboring small files go to one thread as a batch, so that different threads wait for different packs.
 _BATCH_FILES: Final = 256
 _FINISHED_BYTES_MIN: Final = 4 << 20
-_NOT_OURS: Final = "it is not on a KeelFS mount; name a path at or below a mountpoint"
-#: Errors that all files would get.
+_NOT_ON_KEELFS: Final = "it is not on a KeelFS mount; name a path at or below a mountpoint"
+#: Errors that would affect every file.
 _REFUSALS: Final = {
-    errno.EPERM: ("only root and the user who has mounted the volume may pin and evict", ExitCode.DENIED),
+    errno.EPERM: ("only root and the user who mounted the volume may pin and evict", ExitCode.DENIED),
     requests.NO_CACHE: ("the mount has no disk cache; mount with a --cache-size above 0", ExitCode.USAGE),
     requests.NO_GROUP: ("the mount is in no cache group; mount with --cache-group, or leave out --group", ExitCode.USAGE),
 }
-#: Errors after which it is useless to go on.
+#: Errors that stop the warm-up, because continuing would be useless.
 _STOPS: Final = {
     requests.NO_SPACE: (
         "the cache cannot be written: the mount's --cache-size is too small (a number without a unit counts bytes), "
         "the disk has less free space than --cache-free, or the disk fails; see the mount's log"
     ),
-    requests.DISK_OUT: "the cache's disk hangs or fails, so the mount has taken it out; see the mount's log",
+    requests.DISK_OUT: "the cache's disk hangs or fails, so the mount has stopped using it; see the mount's log",
     requests.TOO_MANY_PINS: "pins may take 90% of the cache; release some with --evict, or raise the mount's --cache-size",
     requests.STORE_AWAY: "the object store does not answer; run the command again to continue",
-    errno.ENOTCONN: "the mount has ended; mount the volume, and run the command again to continue",
+    errno.ENOTCONN: "the mount has exited; mount the volume, and run the command again to continue",
 }
 _REASONS: Final = {
     errno.ESTALE: "it was replaced meanwhile; run the command again",
@@ -61,7 +61,7 @@ class WarmupFile(NamedTuple):
     size: int
     is_sparse: bool
     identity: tuple[int, int]  # device and inode
-    part: Part = WHOLE  # of its pieces
+    part: Part = WHOLE  # selects which of the file's pieces to warm up
 
     def has_piece(self, offset: int) -> bool:
         """Whether this part owns a piece. The key is the inode, because a file's paths differ from machine to machine."""
@@ -79,7 +79,10 @@ class _Piece(NamedTuple):
 
 @dataclass(slots=True)
 class WarmupReport:
-    """A warm-up's result, with the counts of CachedBytes. `failures`: paths and reasons. `stopped`: why it ended early."""
+    """A warm-up's result, with the same counts as CachedBytes.
+
+    `failures` holds (path, reason) pairs. `stopped` is the reason if the warm-up stopped early.
+    """
 
     stored: int = 0
     cached: int = 0
@@ -92,103 +95,110 @@ class WarmupReport:
     failures: list[tuple[str, str]] = field(default_factory=list)
     stopped: str = ""
 
-    def add(self, answer: CachedBytes) -> None:
-        self.stored += answer.stored
-        self.cached += answer.cached
-        self.pinned += answer.pinned
-        self.changed += answer.changed
-        self.copies += answer.copies
-        self.to_copy += answer.to_copy
-        self.has_evicted |= bool(answer.evictions)
+    def add(self, counts: CachedBytes) -> None:
+        self.stored += counts.stored
+        self.cached += counts.cached
+        self.pinned += counts.pinned
+        self.changed += counts.changed
+        self.copies += counts.copies
+        self.to_copy += counts.to_copy
+        self.has_evicted |= bool(counts.evictions)
 
-    def fail(self, path: str, why: str) -> None:
+    def fail(self, path: str, reason: str) -> None:
         if path not in self.failed and len(self.failures) < _FAILURES_MAX:
-            self.failures.append((path, why))
+            self.failures.append((path, reason))
         self.failed.add(path)
 
 
 def find_files(paths: Iterable[str], report: WarmupReport) -> Iterator[WarmupFile]:
-    """The regular files at and below these paths, each once. A symbolic link in a path is followed if it leads to something
-    below its own directory. One that is found is followed if it leads to a file below the path. See also `model_folders`."""
+    """Yield each regular file at or below `paths` once.
+
+    A symbolic link within a given path is followed if it resolves to something below its own directory. A link found during the
+    walk is followed if it resolves to a file below the given path. See also `model_folders`.
+    """
     seen: set[tuple[int, int]] = set()
     for top in paths:
-        mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts(Path(os.path.abspath(top))))
+        mountpoints = tuple(os.path.join(mount.mountpoint, "") for mount in keelfs_mounts(Path(os.path.abspath(top))))
         try:
-            real, found = _named(top, mountpoints)
+            real, info = _resolve_argument(top, mountpoints)
         except OSError as error:
-            report.fail(top, _NOT_OURS if top.startswith(SCHEME) else error.strerror or str(error))
+            report.fail(top, _NOT_ON_KEELFS if top.startswith(SCHEME) else error.strerror or str(error))
             continue
-        waiting, device = [(top, found)], found.st_dev
-        while waiting:
-            path, found = waiting.pop()
-            if (identity := (found.st_dev, found.st_ino)) in seen:
+        pending = [(top, info)]
+        device = info.st_dev
+        while pending:
+            path, info = pending.pop()
+            if (identity := (info.st_dev, info.st_ino)) in seen:
                 continue
             seen.add(identity)
             try:
-                if stat.S_ISDIR(found.st_mode) and (found.st_dev == device or _is_ours(os.path.realpath(path), mountpoints)):
-                    waiting += reversed(_entries(path, identity, real))
-                elif stat.S_ISREG(found.st_mode):
-                    yield WarmupFile(path, found.st_size, found.st_blocks * 512 < found.st_size, identity)
+                if stat.S_ISDIR(info.st_mode) and (info.st_dev == device or _is_on_keelfs(os.path.realpath(path), mountpoints)):
+                    pending += reversed(_entries(path, identity, real))
+                elif stat.S_ISREG(info.st_mode):
+                    yield WarmupFile(path, info.st_size, info.st_blocks * 512 < info.st_size, identity)
             except OSError as error:
                 report.fail(path, error.strerror or str(error))
 
 
 def divided(files: Iterable[WarmupFile], part: Part, *, by_piece: bool) -> list[WarmupFile]:
-    """The files of one part. `by_piece`: all parts share the large files. Otherwise a file goes with its first piece."""
-    shared = (one._replace(part=part) for one in files)
+    """Return the files of one part.
+
+    With `by_piece`, large files are split among all parts. Otherwise a file belongs to the part that owns its first piece.
+    """
+    candidates = (file._replace(part=part) for file in files)
     if by_piece:
-        return [one for one in shared if one.size > PIECE_BYTES or one.has_piece(0)]
-    return [one._replace(part=WHOLE) for one in shared if one.has_piece(0)]
+        return [file for file in candidates if file.size > PIECE_BYTES or file.has_piece(0)]
+    return [file._replace(part=WHOLE) for file in candidates if file.has_piece(0)]
 
 
-def _is_ours(real: str, mountpoints: tuple[str, ...]) -> bool:
+def _is_on_keelfs(real: str, mountpoints: tuple[str, ...]) -> bool:
     return os.path.join(real, "").startswith(mountpoints)
 
 
-def _named(top: str, mountpoints: tuple[str, ...]) -> tuple[Path, os.stat_result]:
-    """The real path and the attributes of what the user has named. Raises OSError."""
+def _resolve_argument(top: str, mountpoints: tuple[str, ...]) -> tuple[Path, os.stat_result]:
+    """Return the real path and the attributes of a path that the user gave. Raises OSError."""
     path = located(top)
-    real, found = _followed(path)
-    if not _is_ours(str(real), mountpoints):
-        raise OSError(errno.EXDEV, _NOT_OURS)
+    real, info = _resolve(path)
+    if not _is_on_keelfs(str(real), mountpoints):
+        raise OSError(errno.EXDEV, _NOT_ON_KEELFS)
     if real != path:
-        link = next((one for one in (*reversed(path.parents), path) if one.is_symlink()), path)
-        if not _leads_into(link, real, link.parent):
+        link = next((prefix for prefix in (*reversed(path.parents), path) if prefix.is_symlink()), path)
+        if not _may_follow(link, real, link.parent):
             raise OSError(errno.EXDEV, f"the symbolic link {link} leads out of its directory; if you trust it, name its target")
-    return real, found
+    return real, info
 
 
-def _leads_into(link: Path, target: Path, top: Path) -> bool:
+def _may_follow(link: Path, target: Path, top: Path) -> bool:
     return target.is_relative_to(top) or len({folder.lstat().st_uid for folder in model_folders(link, target)}) == 1
 
 
-def _followed(path: str | Path, directory: int | None = None) -> tuple[Path, os.stat_result]:
-    """Where a path leads. Both results are of one inode, whatever is renamed meanwhile."""
+def _resolve(path: str | Path, directory: int | None = None) -> tuple[Path, os.stat_result]:
+    """Return the real path and the attributes of `path`. Both describe the same inode, even during concurrent renames."""
     with open_fd(path, os.O_PATH, dir_fd=directory) as fd:
         return Path(os.readlink(f"/proc/self/fd/{fd}")), os.fstat(fd)
 
 
 def _entries(path: str, identity: tuple[int, int], top: Path) -> list[tuple[str, os.stat_result]]:
-    found = []
+    children = []
     with _opened(path, identity, os.O_RDONLY | os.O_DIRECTORY) as fd, os.scandir(fd) as entries:
         real = Path(os.readlink(f"/proc/self/fd/{fd}"))
         for entry in entries:
             with contextlib.suppress(OSError) if entry.is_symlink() else contextlib.suppress(FileNotFoundError):
                 if not entry.is_symlink():
-                    found.append((os.path.join(path, entry.name), entry.stat(follow_symlinks=False)))
+                    children.append((os.path.join(path, entry.name), entry.stat(follow_symlinks=False)))
                     continue
-                target, facts = _followed(entry.name, fd)
-                if stat.S_ISREG(facts.st_mode) and facts.st_dev == identity[0] and _leads_into(real / entry.name, target, top):
-                    found.append((os.path.join(path, entry.name), facts))
-    return found
+                target, info = _resolve(entry.name, fd)
+                if stat.S_ISREG(info.st_mode) and info.st_dev == identity[0] and _may_follow(real / entry.name, target, top):
+                    children.append((os.path.join(path, entry.name), info))
+    return children
 
 
 @contextlib.contextmanager
 def _opened(path: str, identity: tuple[int, int], flags: int = os.O_PATH) -> Iterator[int]:
-    """Open a path. Raises OSError if it no longer leads to what was found there."""
+    """Open a path. Raises ESTALE if it no longer resolves to the inode `identity`."""
     with open_fd(path, flags) as fd:
-        found = os.fstat(fd)
-        if (found.st_dev, found.st_ino) != identity:
+        info = os.fstat(fd)
+        if (info.st_dev, info.st_ino) != identity:
             raise OSError(errno.ESTALE, _REASONS[errno.ESTALE])
         yield fd
 
@@ -203,12 +213,12 @@ def run(
 
 def finish(files: Sequence[WarmupFile], report: WarmupReport) -> None:
     """Tell the mount which large files are complete now, and count their passthrough copies."""
-    whole = [[_Piece(one, 0)] for one in files if one.size >= _FINISHED_BYTES_MIN and one.path not in report.failed]
-    _Run(iter(whole), CacheAction.FINISH, report, lambda _: None).complete(4)
-    if report.to_copy:  # only now, because later copies may have evicted earlier ones
-        now = WarmupReport()
-        _Run(iter(whole), CacheAction.CHECK, now, lambda _: None).complete(4)
-        report.copies = now.copies
+    batches = [[_Piece(file, 0)] for file in files if file.size >= _FINISHED_BYTES_MIN and file.path not in report.failed]
+    _Run(iter(batches), CacheAction.FINISH, report, lambda _: None).complete(4)
+    if report.to_copy:  # count only at the end, because later copies may have evicted earlier ones
+        recount = WarmupReport()
+        _Run(iter(batches), CacheAction.CHECK, recount, lambda _: None).complete(4)
+        report.copies = recount.copies
 
 
 class _Run:
@@ -223,7 +233,7 @@ class _Run:
         self._error: BaseException | None = None
 
     def complete(self, jobs: int) -> None:
-        # Daemons: after Ctrl-C the command must not wait for the mount's answers.
+        # Use daemon threads, so that after Ctrl-C the command does not wait for the mount's replies.
         threads = [threading.Thread(target=self._work, daemon=True) for _ in range(jobs)]
         for thread in threads:
             thread.start()
@@ -242,11 +252,11 @@ class _Run:
                 for piece in batch:
                     if self._error is not None or self._report.stopped:
                         return
-                    self._ask(piece)
+                    self._request_piece(piece)
         except Exception as error:
             self._error = error
 
-    def _ask(self, piece: _Piece) -> None:
+    def _request_piece(self, piece: _Piece) -> None:
         path = piece.file.path
         try:
             with _opened(path, piece.file.identity) as fd:
@@ -277,15 +287,15 @@ def _batches(files: Iterable[WarmupFile]) -> Iterator[list[_Piece]]:
 
 
 def _offsets(file: WarmupFile) -> Iterator[int]:
-    """Yield the offsets of the pieces that may hold data. A sparse file can have too many to ask for each."""
+    """Yield the offsets of the pieces that may hold data. A sparse file can have too many pieces to request them all."""
     offset = 0
     if file.is_sparse and file.size > PIECE_BYTES:
         with (
-            contextlib.suppress(OSError),  # the request reports an error
+            contextlib.suppress(OSError),  # the request for the piece will report the error
             _opened(file.path, file.identity) as fd,
-            open(f"/proc/self/fd/{fd}", "rb", buffering=0) as opened,
+            open(f"/proc/self/fd/{fd}", "rb", buffering=0) as handle,
         ):
-            while (data := _next_data(opened.fileno(), offset)) is not None:
+            while (data := _next_data(handle.fileno(), offset)) is not None:
                 offset = data - data % PIECE_BYTES
                 yield offset
                 offset += PIECE_BYTES

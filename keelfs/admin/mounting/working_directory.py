@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-#: Variables with the names of files that are read later, or again.
+#: Environment variables with paths that may be read after the change of directory.
 _PATH_VARIABLES: Final = (
     *("AWS_CA_BUNDLE", "AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_WEB_IDENTITY_TOKEN_FILE"),
     *("AZURE_CLIENT_CERTIFICATE_PATH", "AZURE_FEDERATED_TOKEN_FILE", "GOOGLE_APPLICATION_CREDENTIALS"),
@@ -19,13 +19,13 @@ def leave(mountpoint: Path) -> str:
 
     At or below the mountpoint, the process stays where it is, and the result is "."."""
     try:
-        before = os.getcwd()
+        previous = os.getcwd()
     except FileNotFoundError:
-        before = "/"
-    if Path(before).is_relative_to(mountpoint):  # the mount is going to hide this directory
+        previous = "/"
+    if Path(previous).is_relative_to(mountpoint):  # the mount is going to hide this directory
         return os.curdir
     for name in _PATH_VARIABLES:
         if os.environ.get(name):
-            os.environ[name] = os.path.join(before, os.path.expanduser(os.environ[name]))
+            os.environ[name] = os.path.join(previous, os.path.expanduser(os.environ[name]))
     os.chdir("/")
-    return before
+    return previous

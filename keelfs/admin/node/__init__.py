@@ -1,1 +1,1 @@
-"""Nodes and clusters as the commands set them up, watch them and stop them."""
+"""The commands' logic for setting up, monitoring and stopping nodes and clusters."""

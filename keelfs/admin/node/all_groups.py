@@ -1,7 +1,7 @@
-"""Finds and asks all Raft groups of a cluster, for views that must also work while some groups do not.
+"""Finds and queries all Raft groups of a cluster, for views that must keep working while some groups are down.
 
-The list may come from any group's copy of the catalog, so it can lack a new group. Whatever deletes or changes something
-must use `AdminClient.each_group`, which asks the first group and fails without it.
+The list may come from any group's copy of the catalog, so it can lack a new group. Code that deletes or changes anything must
+use `AdminClient.each_group`, which asks the first group and fails without it.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ if TYPE_CHECKING:
 
     from keelfs.protos import admin_pb2
 
-    #: Gets one admin address, or those of one group.
+    #: Opens a client, given one admin address or all admin addresses of one group.
     Connect = Callable[[Sequence[str]], AbstractContextManager[AdminClient]]
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-#: For so long a live view waits for the slowest group.
-PATIENCE_S: Final = 4.0
-#: If the first group is silent, its nodes are asked at the ports of these.
-_BESIDE: Final = (2, 3)
+#: How long a live view waits for the slowest group.
+GROUP_TIMEOUT_S: Final = 4.0
+#: If the first group does not respond, the same hosts are tried at the ports of these groups.
+_FALLBACK_GROUPS: Final = (2, 3)
 _THREADS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Gathered(Generic[T_co]):
-    """A value gathered from the Raft groups. `missing`: the groups whose part it lacks, and why."""
+    """A value gathered from the Raft groups. `missing` maps each group that did not contribute to its error."""
 
     value: T_co
     missing: Mapping[int, ClientError]
@@ -46,11 +46,11 @@ class Gathered(Generic[T_co]):
     def notes(self) -> list[str]:
         return [f"Raft group {number} does not answer: {error}" for number, error in self.missing.items()]
 
-    def require_all(self, what: str) -> None:
+    def require_all(self, noun: str) -> None:
         """Raise ClientError with the exit code PARTIAL if a group is missing. Call this after showing `value`."""
         if self.missing:
-            why = f"the {what} of {in_words(self.missing)} are missing; see `keelfs status`. {self.notes()[0]}"
-            raise ClientError(why, exit_code=ExitCode.PARTIAL)
+            message = f"the {noun} of {in_words(self.missing)} are missing; see `keelfs status`. {self.notes()[0]}"
+            raise ClientError(message, exit_code=ExitCode.PARTIAL)
 
 
 def in_words(numbers: Collection[int]) -> str:
@@ -62,9 +62,12 @@ def find(
     connect: Callable[[str], AbstractContextManager[AdminClient]],
     known: Iterable[admin_pb2.RaftGroup] = (),
 ) -> list[admin_pb2.RaftGroup] | None:
-    """The groups and their addresses; empty in a cluster with one group. None if no node tells. `known`: an earlier result."""
-    found = _first_list([(at, 0) for at in addresses], connect)
-    return find_others(addresses, connect, known) if found is None else found
+    """Return the groups and their addresses: empty for a cluster with one group, and None if no node responds.
+
+    `known` is an earlier result, whose addresses are tried if the first group is down.
+    """
+    groups = _first_list([(address, 0) for address in addresses], connect)
+    return find_others(addresses, connect, known) if groups is None else groups
 
 
 def find_others(
@@ -72,18 +75,26 @@ def find_others(
     connect: Callable[[str], AbstractContextManager[AdminClient]],
     known: Iterable[admin_pb2.RaftGroup] = (),
 ) -> list[admin_pb2.RaftGroup] | None:
-    """Ask the other groups for the list of groups, when the first one is silent at these addresses."""
-    others = [(at, one.number) for one in known if one.number != FIRST for at in one.admin]
-    guessed = [(shifted(at, FIRST, n), n) for n in _BESIDE for at in addresses if at.rpartition(":")[2].isdecimal()]
+    """Ask the other groups for the list of groups, when the first group does not respond at these addresses."""
+    others = [(address, group.number) for group in known if group.number != FIRST for address in group.admin]
+    guessed = [
+        (shifted(address, FIRST, n), n)
+        for n in _FALLBACK_GROUPS
+        for address in addresses
+        if address.rpartition(":")[2].isdecimal()
+    ]
     return _first_list(others or guessed, connect)
 
 
 def _first_list(
-    places: Sequence[tuple[str, int]], connect: Callable[[str], AbstractContextManager[AdminClient]]
+    candidates: Sequence[tuple[str, int]], connect: Callable[[str], AbstractContextManager[AdminClient]]
 ) -> list[admin_pb2.RaftGroup] | None:
-    """The first list of groups to arrive. `places`: addresses, each with the group that must answer there; 0 = any."""
+    """Query all candidates in parallel, and return the first list of groups to arrive.
 
-    def listed(address: str, number: int) -> list[admin_pb2.RaftGroup] | None:
+    Each candidate is an address and the number of the group that is expected there, or 0 for any.
+    """
+
+    def fetch(address: str, number: int) -> list[admin_pb2.RaftGroup] | None:
         try:
             with connect(address) as node:
                 reply = node.copied_groups()
@@ -94,46 +105,49 @@ def _first_list(
 
     pool = ThreadPoolExecutor(_THREADS, "find")
     try:
-        lists = (one.result() for one in as_completed([pool.submit(listed, *place) for place in places]))
-        return next((one for one in lists if one is not None), None)
+        futures = [pool.submit(fetch, *candidate) for candidate in candidates]
+        lists = (future.result() for future in as_completed(futures))
+        return next((groups for groups in lists if groups is not None), None)
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
 
 def ask(numbers: Collection[int], call: Callable[[int], T], limit_s: float | None = None) -> Gathered[dict[int, T]]:
-    """Call all groups at once. A call that takes longer than `limit_s` is left to end by itself. Raises the first ClientError
-    if no group answers."""
+    """Call all groups in parallel.
+
+    A call that takes longer than `limit_s` is abandoned, but keeps running. Raises the first ClientError if no group responds.
+    """
     pool = ThreadPoolExecutor(len(numbers) or 1, "groups")
     calls = {number: pool.submit(call, number) for number in numbers}
     pool.shutdown(wait=False)
     done = wait(calls.values(), limit_s).done
-    found, missing = {}, {}
-    for number, one in calls.items():
-        if one not in done:
+    results, missing = {}, {}
+    for number, future in calls.items():
+        if future not in done:
             missing[number] = ClientError(f"no answer within {limit_s:.0f} s", exit_code=ExitCode.UNAVAILABLE)
-        elif isinstance(error := one.exception(), ClientError):
+        elif isinstance(error := future.exception(), ClientError):
             missing[number] = error
         else:
-            found[number] = one.result()
-    if missing and not found:
+            results[number] = future.result()
+    if missing and not results:
         raise next(iter(missing.values()))
-    return Gathered(found, missing)
+    return Gathered(results, missing)
 
 
 def ask_leaders(
     groups: Iterable[admin_pb2.RaftGroup], connect: Connect, call: Callable[[AdminClient], T], limit_s: float | None = None
 ) -> Gathered[dict[int, T]]:
-    """Run `call` through `ask` with a client for each group."""
-    addresses = {one.number: tuple(one.admin) for one in groups}
+    """Run `call` with a client for each group, in parallel as in `ask`."""
+    addresses = {group.number: tuple(group.admin) for group in groups}
 
-    def of_group(number: int) -> T:
+    def call_group(number: int) -> T:
         if not addresses[number]:
             raise ClientError("only the first group knows its addresses", exit_code=ExitCode.UNAVAILABLE)
         with connect(addresses[number]) as client:
             client.group = number
             return call(client)
 
-    return ask(addresses, of_group, limit_s)
+    return ask(addresses, call_group, limit_s)
 
 
 def volumes(addresses: Sequence[str], connect: Connect) -> Gathered[list[admin_pb2.Volume]]:
@@ -148,6 +162,6 @@ def volumes(addresses: Sequence[str], connect: Connect) -> Gathered[list[admin_p
             raise
     lists = ask_leaders(groups, connect, AdminClient.own_list)
     if lists.missing:
-        return Gathered(joined_volumes(one.volumes for one in lists.value.values()), lists.missing)
+        return Gathered(joined_volumes(reply.volumes for reply in lists.value.values()), lists.missing)
     with connect(groups[0].admin) as client:
         return Gathered(all_volumes(lists.value.values(), client.volume), {})

@@ -1,7 +1,7 @@
 """A server's access to object stores, for presigned URLs, ownership and storage classes. Implements metaserver/buckets.py.
 
-URLs are signed on the event loop, with a copy of the keys, unless that takes RSA. Everything that can block runs in threads.
-Each store has its own, so a store that hangs delays no other.
+URLs are signed on the event loop with a cached copy of the keys, unless signing needs RSA. Everything that can block runs in
+threads. Each store has its own threads, so a store that hangs does not delay the others.
 """
 
 from __future__ import annotations
@@ -62,43 +62,44 @@ _T = TypeVar("_T")
 
 #: Ownership records are read again after this time.
 _FRESH_S: Final = 60.0
-#: The same for the copy of the keys. The store notices when they change.
+#: The cached copy of the keys is refreshed after this time. The store itself detects when they change.
 _KEYS_S: Final = 2.0
+# A failed call is cached for at most this long.
 _FAILED_S: Final = 1.0
 _READ_THREADS: Final = 8
 _CLASS_THREADS: Final = 16
 _DELETE_THREADS: Final = 32
-_LOOKS_MAX: Final = 4
+_OWNER_READS_MAX: Final = 4
 _MEMORY_BYTES: Final = 32 << 20  # for blocks that the server reads for the mounts of one volume
 _TEST_BYTES: Final = 64 << 10
 _ABSENT: Final = "probe-absent"
 
 
 @contextlib.contextmanager
-def _errors() -> Iterator[None]:
-    """Turn any exception into an FsError: no failure of a store or of a provider of keys may stop the server."""
+def _as_fs_error() -> Iterator[None]:
+    """Convert any exception to FsError, because a failing store or credential provider must never stop the server."""
     try:
         yield
     except ObjectMissing as error:
         raise FsError(errno.ENODATA, str(error)) from error
-    except ownership.NotOwner as error:  # also for a moment after a promotion, so uploads wait
+    except ownership.NotOwner as error:  # this also happens briefly after a promotion, so make uploads retry
         raise FsError(errno.EAGAIN, f"{error}. Mount with -o ro, or take them over with `keelfs volume claim`") from error
     except Exception as error:
         if isinstance(error.__cause__, ObjectArchived):
             raise FsError(ARCHIVED_ERRNO, str(error.__cause__)) from error
-        is_transient = any(isinstance(one, ObjectStoreError) and one.transient for one in (error, error.__cause__))
+        is_transient = any(isinstance(cause, ObjectStoreError) and cause.transient for cause in (error, error.__cause__))
         raise FsError(errno.EAGAIN if is_transient else errno.EIO, f"on the metadata server: {error}") from error
 
 
 def _lacks_rights(error: BaseException | None) -> bool:
-    """Whether a store has denied a request, and not for a reason such as EROFS."""
+    """Return whether a store denied a request for lack of permission, rather than for a reason such as EROFS."""
     if not isinstance(error, ObjectDenied):
         return False
     return isinstance(error.__cause__, PermissionError) or not isinstance(error.__cause__, OSError)
 
 
 class _Cached(Generic[_T]):
-    """The result of a blocking call. Concurrent callers share one call."""
+    """Caches the result of a blocking call, which runs in a thread. Concurrent callers share one call."""
 
     def __init__(self, call: Callable[[], _T], threads: ThreadPoolExecutor) -> None:
         self._call = call
@@ -107,7 +108,8 @@ class _Cached(Generic[_T]):
         self._began_s = 0.0
 
     async def get(self, age_max_s: float = math.inf) -> _T:
-        loop, result = asyncio.get_running_loop(), self._result
+        loop = asyncio.get_running_loop()
+        result = self._result
         if result is not None and result.done() and result.exception() is not None:
             age_max_s = min(age_max_s, _FAILED_S)
         if result is None or (result.done() and loop.time() - self._began_s >= age_max_s):
@@ -127,20 +129,20 @@ class _Bucket:
         self.signer = _Cached(self._signer, ThreadPoolExecutor(1, thread_name_prefix="keys"))
         self.delete_threads = Workers("delete", _DELETE_THREADS)
         self.limits = _Cached(self._require_limits, self.threads)
-        self._opened: CloudStore | None = None
-        self._looking = asyncio.Semaphore(_LOOKS_MAX)
+        self._cloud_store: CloudStore | None = None
+        self._owner_reads = asyncio.Semaphore(_OWNER_READS_MAX)
         self._keyless_until_s = 0.0
 
     async def owners(self, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
         """Read the ownership records in a daemon thread: a store that hangs must not keep the server from stopping."""
-        async with self._looking:
+        async with self._owner_reads:
             return await in_daemon_thread(partial(self._owners, prefixes, owner_id))
 
     def _owners(self, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
         if is_local(self._url):
             with contextlib.closing(open_store(self._url, create=False)) as store:
                 return ownership.owners(store, prefixes, owner_id)
-        if self._opened is None:  # the search for keys is slow, and many servers have none
+        if self._cloud_store is None:  # Rate-limit the search for credentials: it is slow, and many servers have none.
             if time.monotonic() < self._keyless_until_s:
                 return []
             self._keyless_until_s = time.monotonic() + _FRESH_S
@@ -149,7 +151,7 @@ class _Bucket:
     def try_write(self) -> None:
         """Like VolumeObjects.try_write, but blocks."""
         try:
-            with _errors(), contextlib.ExitStack() as stack:
+            with _as_fs_error(), contextlib.ExitStack() as stack:
                 if is_local(self._url):
                     store = stack.enter_context(contextlib.closing(open_store(self._url, create=False)))
                 else:
@@ -161,16 +163,16 @@ class _Bucket:
         raise FsError(errno.ENOSPC, "it is full")
 
     def store(self) -> CloudStore:
-        from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
+        from keelfs.objects.cloud.store import CloudStore  # imported lazily: its libraries take 0.1 s to load
 
         if is_local(self._url):
-            why = f"presigned URLs need s3:// or gs:// stores, not {self._url}; use a bucket, or --data-access direct"
-            raise ObjectStoreError(why, transient=False)
-        if self._opened is None:
-            opened = CloudStore(BucketUrl.of(self._url))
-            opened.require_credentials()
-            self._opened = opened
-        return self._opened
+            message = f"presigned URLs need s3:// or gs:// stores, not {self._url}; use a bucket, or --data-access direct"
+            raise ObjectStoreError(message, transient=False)
+        if self._cloud_store is None:
+            store = CloudStore(BucketUrl.of(self._url))
+            store.require_credentials()
+            self._cloud_store = store
+        return self._cloud_store
 
     def _signer(self) -> Signer:
         return self.store().signer()
@@ -182,7 +184,7 @@ class _Bucket:
 
 
 class _Classes:
-    """Implements BlockClasses. `buckets`: the volume's store, and then any previous one that still has blocks."""
+    """Implements BlockClasses. `buckets` holds the volume's store, followed by any previous store that still has blocks."""
 
     def __init__(self, buckets: Sequence[_Bucket], names: ObjectNames, owner_id: ownership.OwnerId) -> None:
         self._buckets = buckets
@@ -190,41 +192,45 @@ class _Classes:
         self._owner_id = owner_id
 
     async def unshared(self, slices: Sequence[int]) -> set[int]:
-        with _errors():
+        with _as_fs_error():
             return await self._buckets[0].class_threads.run(self._unshared, slices) if self._buckets[0].has_classes else set()
 
     async def state_of(self, block: Block) -> ObjectState:
-        return await self._ask(block, lambda store, key: store.state_of(key), ObjectState("", Availability.ONLINE))
+        return await self._call_for_block(block, lambda store, key: store.state_of(key), ObjectState("", Availability.ONLINE))
 
     async def stored_bytes(self, block: Block) -> int:
-        return await self._ask(block, lambda store, key: store.size(key), block.size)
+        return await self._call_for_block(block, lambda store, key: store.size(key), block.size)
 
     async def change_class(self, block: Block, name: str) -> None:
-        await self._ask(block, lambda store, key: store.change_class(key, name), None)
+        await self._call_for_block(block, lambda store, key: store.change_class(key, name), None)
 
     async def restore(self, block: Block) -> None:
-        await self._ask(block, lambda store, key: store.restore(key), None)
+        await self._call_for_block(block, lambda store, key: store.restore(key), None)
 
     def _unshared(self, slices: Sequence[int]) -> set[int]:
         store = self._buckets[0].store()
         shared = {prefix: ownership.deletable_above(store, prefix, self._owner_id) for prefix in self._names.owned()}
-        places = {one: self._names.place(one) for one in slices}
-        return {one for one, (origin, number) in places.items() if origin.owned and number > shared[origin.prefix]}
+        places = {slice_id: self._names.place(slice_id) for slice_id in slices}
+        return {slice_id for slice_id, (origin, number) in places.items() if origin.owned and number > shared[origin.prefix]}
 
-    async def _ask(self, block: Block, call: Callable[[CloudStore, str], _T], in_directory: _T) -> _T:
-        """Make a call in the first bucket that has the block. If a store is a directory, the block may be there instead."""
+    async def _call_for_block(self, block: Block, call: Callable[[CloudStore, str], _T], default: _T) -> _T:
+        """Run `call` on the first bucket that has the block.
 
-        def ask() -> _T:
-            key, clouds = self._names.key(*block), [one for one in self._buckets if one.has_classes]
+        If no bucket has it but one of the stores is a directory, the block may be there, so `default` is returned.
+        """
+
+        def run() -> _T:
+            key = self._names.key(*block)
+            clouds = [bucket for bucket in self._buckets if bucket.has_classes]
             for bucket in clouds:
                 with contextlib.suppress(ObjectMissing):
                     return call(bucket.store(), key)
             if len(clouds) == len(self._buckets):
                 raise ObjectMissing(key)
-            return in_directory
+            return default
 
-        with _errors():
-            return await self._buckets[0].class_threads.run(ask)
+        with _as_fs_error():
+            return await self._buckets[0].class_threads.run(run)
 
 
 class _Volume:
@@ -238,79 +244,83 @@ class _Volume:
         self._names = settings.objects(name)
         self._owner_id = ownership.OwnerId(cluster, settings.uuid)
         self._primary = bucket(settings.store_url)
-        self._written = [bucket(url) for url in (settings.mirror_store, settings.store_url) if url]
-        self._read = [*self._written, *([bucket(settings.previous_store)] if settings.previous_store else [])]
-        self.classes = _Classes(self._read[len(self._written) - 1 :], self._names, self._owner_id)
-        self._owned = _Cached(self._require_owned, self._primary.threads)
-        self._store = _Cached(self._open, self._read[0].threads)
+        self._write_buckets = [bucket(url) for url in (settings.mirror_store, settings.store_url) if url]
+        self._read_buckets = [*self._write_buckets, *([bucket(settings.previous_store)] if settings.previous_store else [])]
+        self.classes = _Classes(self._read_buckets[len(self._write_buckets) - 1 :], self._names, self._owner_id)
+        self._ownership_check = _Cached(self._require_owned, self._primary.threads)
+        self._store = _Cached(self._open, self._read_buckets[0].threads)
         self._source: BlockSource | None = None
         self._keyring = Keyring(settings, keys)
         self._unlocked = _Cached(self._unlock, self._primary.threads)
 
     async def probe(self, *, writing: bool, relaying: bool) -> pb.BlockUrls:
-        with _errors():
+        with _as_fs_error():
             if relaying:
                 await self._require_key()
-            if writing and not self._settings.mirror_store:  # the store of a mirror's source may be away
+            if writing and not self._settings.mirror_store:  # the store of a mirror's source may be unavailable
                 await self._require_writable(0.0)
-            return pb.BlockUrls(key=_ABSENT, get=[one.url("GET", _ABSENT, {}, time.time()) for one in await self._signers()])
+            return pb.BlockUrls(
+                key=_ABSENT, get=[signer.url("GET", _ABSENT, {}, time.time()) for signer in await self._signers()]
+            )
 
     async def sign(
         self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0, storage_class: str = ""
     ) -> list[pb.BlockUrls]:
         if any(stored_bytes > object_bytes_max(block.size) for block in blocks):
             raise FsError(errno.EINVAL, f"an object of {stored_bytes} bytes is too long for its block")
-        with _errors():
+        with _as_fs_error():
             if writing:
                 await self._require_writable(_FRESH_S)
             signers = await self._signers()
-            first = len(self._written) - 1 if writing and any(is_checkable(block.slice) for block in blocks) else 0
-            written = self._written[first:] if writing else ()
-            sign = partial(self._sign, signers[first:], written, blocks, stored_bytes, storage_class)
-            if any(one.is_slow for one in signers):
+            first = len(self._write_buckets) - 1 if writing and any(is_checkable(block.slice) for block in blocks) else 0
+            write_buckets = self._write_buckets[first:] if writing else ()
+            sign = partial(self._sign, signers[first:], write_buckets, blocks, stored_bytes, storage_class)
+            if any(signer.is_slow for signer in signers):
                 return await asyncio.get_running_loop().run_in_executor(self._primary.signing_threads, sign)
             return sign()
 
     def _sign(
         self,
         signers: Sequence[Signer],
-        written: Sequence[_Bucket],
+        write_buckets: Sequence[_Bucket],
         blocks: Sequence[Block],
         stored_bytes: int,
         storage_class: str,
     ) -> list[pb.BlockUrls]:
-        now_s, signed = time.time(), []
+        now_s = time.time()
+        signed = []
         for block in blocks:
-            key, size = self._names.key(*block), stored_bytes or object_bytes(block.size)
-            put = [
-                one.url("PUT", key, to.store().bucket.put_headers(size, storage_class if to is self._primary else ""), now_s)
-                for one, to in zip(signers, written, strict=False)
-            ]
-            signed.append(pb.BlockUrls(key=key, get=[one.url("GET", key, {}, now_s) for one in signers], put=put))
+            key = self._names.key(*block)
+            size = stored_bytes or object_bytes(block.size)
+            put = []
+            for signer, target in zip(signers, write_buckets, strict=False):
+                headers = target.store().bucket.put_headers(size, storage_class if target is self._primary else "")
+                put.append(signer.url("PUT", key, headers, now_s))
+            signed.append(pb.BlockUrls(key=key, get=[signer.url("GET", key, {}, now_s) for signer in signers], put=put))
         return signed
 
     async def read(self, block: Block, start: int, length: int) -> bytes:
-        with _errors():
+        with _as_fs_error():
             await self._require_key()
             store = await self._store.get()
             if self._source is None:
-                # Without retries: the mount makes them.
-                requests = StoreRequests(self._read[0].read_threads, LoopClock(), at_once=_READ_THREADS, timeout_s=0)
+                # The server does not retry, because the mount does.
+                requests = StoreRequests(self._read_buckets[0].read_threads, LoopClock(), at_once=_READ_THREADS, timeout_s=0)
                 self._source = BlockSource(
-                    StoreTier(store, self._reading, requests), self._reading, BlockMemory(3 * _MEMORY_BYTES)
+                    StoreTier(store, self._data_settings, requests), self._data_settings, BlockMemory(3 * _MEMORY_BYTES)
                 )
                 asyncio.get_running_loop().call_later(_FRESH_S, self._free_memory)
-            # As in a pack: the whole block is fetched only if it is read often.
+            # Read it like a part of a pack, so that the whole block is fetched only if it is read often.
             part = SliceExtent(0, length, block.slice, start, block.size, False)
             return b"".join(await self._source.read(BlockRef(*block), start, length, part, unit=self._settings.block_bytes))
 
     async def inline(self, stored: bytes) -> bytes:
-        with _errors():
+        with _as_fs_error():
             await self._require_key()
             return await self._keyring.codec.await_inline(stored)
 
     async def owners(self) -> list[pb.StoreOwner | None]:
-        with _errors():
+        with _as_fs_error():
             return await self._primary.owners(self._names.owned(), self._owner_id)
 
     async def try_write(self) -> None:
@@ -319,19 +329,19 @@ class _Volume:
     async def lacks_space(self) -> bool:
         if not is_local(url := self._settings.store_url):
             return False
-        with _errors():
+        with _as_fs_error():
             usage = await in_daemon_thread(partial(shutil.disk_usage, unquote(urlsplit(url).path)))
-        return usage.free < self._settings.block_bytes < usage.total  # some file systems give no sizes
+        return usage.free < self._settings.block_bytes < usage.total  # some file systems report no sizes
 
     async def delete(self, pending: Sequence[tuple[int, int]]) -> list[int]:
         def run() -> list[int]:
             return delete_slices(self._primary.store(), self._names, self._settings.block_bytes, self._owner_id, pending)
 
-        with _errors():
+        with _as_fs_error():
             return await self._primary.delete_threads.run(run)
 
     @cached_property
-    def _reading(self) -> DataSettings:
+    def _data_settings(self) -> DataSettings:
         names = self._names
         return DataSettings(
             names.prefix,
@@ -349,26 +359,26 @@ class _Volume:
         try:
             self._keyring.unlock()
         except KeyUnusable as error:
-            why = "the server reads some blocks for mounts with a limited grant, and needs KEELFS_KEY_FILE for that"
-            raise KeyUnusable(f"{why}: {error}") from error
+            reason = "the server reads some blocks for mounts with a limited grant, and needs KEELFS_KEY_FILE for that"
+            raise KeyUnusable(f"{reason}: {error}") from error
 
     def _free_memory(self) -> None:
         self._source = None
 
     async def _signers(self) -> list[Signer]:
-        return [await one.signer.get(_KEYS_S) for one in self._read]
+        return [await bucket.signer.get(_KEYS_S) for bucket in self._read_buckets]
 
     async def _require_writable(self, age_max_s: float) -> None:
-        for one in self._written:
-            await one.limits.get()
-        await self._owned.get(age_max_s)
+        for bucket in self._write_buckets:
+            await bucket.limits.get()
+        await self._ownership_check.get(age_max_s)
 
     def _require_owned(self) -> None:
         ownership.require(self._primary.store(), self._names.prefix, self._owner_id)
 
     def _open(self) -> ObjectStore:
         settings = self._settings
-        if len(self._read) == 1 and not is_local(settings.store_url):
+        if len(self._read_buckets) == 1 and not is_local(settings.store_url):
             return self._primary.store()
         return open_volume(
             settings.store_url, self._names.block, mirror=settings.mirror_store, previous=settings.previous_store
@@ -376,7 +386,7 @@ class _Volume:
 
 
 class BucketKeys:
-    """Implements Buckets, for the life of a server. `keys`: for the blocks of encrypted volumes that it reads for mounts."""
+    """Implements Buckets, for the lifetime of a server. `keys` unlocks encrypted volumes whose blocks it reads for mounts."""
 
     def __init__(self, keys: KeySource | None = None) -> None:
         self._keys = keys
@@ -384,15 +394,16 @@ class BucketKeys:
         self._volumes: dict[str, _Volume] = {}
 
     async def check(self, store: str) -> None:
-        with _errors():
+        with _as_fs_error():
             await self._bucket(store).limits.get(0.0)
 
     def of_volume(self, name: str, settings_json: str, cluster: str) -> _Volume:
-        with _errors():
-            settings, known = _parsed(settings_json), self._volumes.get(name)
-        if known is None or known.identity != (settings, cluster):
-            known = self._volumes[name] = _Volume(name, settings, cluster, self._bucket, self._keys)
-        return known
+        with _as_fs_error():
+            settings = _parsed(settings_json)
+            volume = self._volumes.get(name)
+        if volume is None or volume.identity != (settings, cluster):
+            volume = self._volumes[name] = _Volume(name, settings, cluster, self._bucket, self._keys)
+        return volume
 
 
 @lru_cache(256)

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
 
     from keelfs.protos import admin_pb2
 
-#: For sessions that have not reached the present leader yet.
+#: The CA name for sessions that have not connected to the current leader yet.
 UNKNOWN: Final = "unknown"
 
 
 class CaUse(NamedTuple):
-    """The users of a CA: `nodes` and `sessions` have a certificate of it."""
+    """The users of a CA: the nodes that trust it, and the `nodes` and `sessions` with a certificate that it signed."""
 
     name: str
     trusted_by: list[str]
@@ -28,51 +28,60 @@ class CaUse(NamedTuple):
 
 def of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[CaUse, ...]:
     """The nodes and sessions that use each CA. Empty without TLS."""
-    nodes = sorted({one.name or "single": one for one in replies if one.ca}.items())
+    nodes = sorted({status.name or "single": status for status in replies if status.ca}.items())
     sessions: Counter[str] = Counter()
-    for _, one in nodes:
-        for ca, count in (one.sessions_by_ca or Counter(session.ca for session in one.sessions)).items():
+    for _, status in nodes:
+        for ca, count in (status.sessions_by_ca or Counter(session.ca for session in status.sessions)).items():
             sessions[ca or UNKNOWN] += count
-    names = dict.fromkeys([*(ca for _, one in nodes for ca in (*one.cas_trusted, one.ca)), *sessions])
+    names = dict.fromkeys([*(ca for _, status in nodes for ca in (*status.cas_trusted, status.ca)), *sessions])
     return tuple(
-        CaUse(ca, [n for n, one in nodes if ca in one.cas_trusted], [n for n, one in nodes if ca == one.ca], sessions[ca])
+        CaUse(
+            ca,
+            [n for n, status in nodes if ca in status.cas_trusted],
+            [n for n, status in nodes if ca == status.ca],
+            sessions[ca],
+        )
         for ca in names
     )
 
 
 def urgent(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
-    """One for each node whose certificate expires within days."""
-    return _of_nodes([one for one in replies if _is_urgent(one)])
+    """Return a problem for each node whose certificate expires within days."""
+    return _node_problems([status for status in replies if _is_urgent(status)])
 
 
 def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     """The warnings about certificates that expire within months, but are not urgent."""
-    return _of_nodes([one for one in replies if not _is_urgent(one)]) + _of_sessions(replies)
+    return _node_problems([status for status in replies if not _is_urgent(status)]) + _session_problems(replies)
 
 
 def _is_urgent(node: admin_pb2.StatusReply) -> bool:
     return is_near(node.certificate_expires_s, node.time_ns / 1e9, URGENT_BEFORE_S)
 
 
-def _of_sessions(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
-    """One warning for all sessions whose certificate expires soon, if there are any."""
-    soon = {session.session: session for one in replies for session in one.sessions if session.certificate_expiring}
-    if not soon:
+def _session_problems(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
+    """Return a single warning that covers all sessions whose certificates expire soon, if there are any."""
+    expiring = {session.session: session for status in replies for session in status.sessions if session.certificate_expiring}
+    if not expiring:
         return ()
-    first = min(soon.values(), key=lambda session: session.certificate_expires_s)
-    more = f". `keelfs status` at the leader lists {len(soon) - 1} more" if len(soon) > 1 else ""
-    whose = f"{first.identity} (session {first.session})"
+    first = min(expiring.values(), key=lambda session: session.certificate_expires_s)
+    more = f". `keelfs status` at the leader lists {len(expiring) - 1} more" if len(expiring) > 1 else ""
+    owner = f"{first.identity} (session {first.session})"
     return (
         Problem(
-            ProblemKind.CERTIFICATE_EXPIRING, first.identity, _expiry_text(whose, first.certificate_expires_s), ADVICE + more
+            ProblemKind.CERTIFICATE_EXPIRING, first.identity, _expiry_text(owner, first.certificate_expires_s), ADVICE + more
         ),
     )
 
 
-def _of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
-    soon = sorted({one.name or "single": one.certificate_expires_s for one in replies if one.certificate_expiring}.items())
-    return tuple([Problem(ProblemKind.CERTIFICATE_EXPIRING, node, _expiry_text(node, end_s), ADVICE) for node, end_s in soon])
+def _node_problems(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
+    expiring = sorted(
+        {status.name or "single": status.certificate_expires_s for status in replies if status.certificate_expiring}.items()
+    )
+    return tuple(
+        [Problem(ProblemKind.CERTIFICATE_EXPIRING, node, _expiry_text(node, end_s), ADVICE) for node, end_s in expiring]
+    )
 
 
-def _expiry_text(whose: str, expires_s: int) -> str:
-    return f"the certificate of {whose} or its CA expires on {date(expires_s)}"
+def _expiry_text(owner: str, expires_s: int) -> str:
+    return f"the certificate of {owner} or its CA expires on {date(expires_s)}"

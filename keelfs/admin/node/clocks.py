@@ -1,4 +1,4 @@
-"""What the health of a cluster says about its nodes' clocks (docs/concepts/clocks.md)."""
+"""Health findings about the clocks of a cluster's nodes (docs/concepts/clocks.md)."""
 
 from __future__ import annotations
 
@@ -12,25 +12,28 @@ if TYPE_CHECKING:
 
     from keelfs.protos import admin_pb2
 
-#: Tokens allow as much.
+#: The same skew that token validation tolerates.
 SKEW_MAX_S: Final = 60.0
 
 
 def wrong(ahead_s: Mapping[str, float]) -> tuple[Problem, ...]:
-    """The nodes whose clocks differ from most others. `ahead_s`: of this machine's clock, which counts too, and wins a tie."""
-    every = [0.0, *ahead_s.values()]
-    right_s = max(every, key=lambda one: sum(abs(other - one) <= SKEW_MAX_S for other in every))
-    others = "the other nodes'" if right_s else "this machine's"
+    """Return a problem for each node whose clock disagrees with most other clocks.
+
+    `ahead_s` is each node's offset from this machine's clock. That clock also has a vote, and wins a tie.
+    """
+    offsets_s = [0.0, *ahead_s.values()]
+    reference_s = max(offsets_s, key=lambda candidate: sum(abs(other - candidate) <= SKEW_MAX_S for other in offsets_s))
+    reference = "the other nodes'" if reference_s else "this machine's"
     return tuple(
         Problem(
             ProblemKind.CLOCK_WRONG,
             name,
-            f"the clock of {name or 'the server'} is {age_text(round(abs(off_s)))} "
-            f"{'ahead of' if off_s > 0 else 'behind'} {others}",
+            f"the clock of {name or 'the server'} is {age_text(round(abs(skew_s)))} "
+            f"{'ahead of' if skew_s > 0 else 'behind'} {reference}",
             "set it with `timedatectl set-ntp true`",
         )
         for name in sorted(ahead_s)
-        if abs(off_s := ahead_s[name] - right_s) > SKEW_MAX_S
+        if abs(skew_s := ahead_s[name] - reference_s) > SKEW_MAX_S
     )
 
 
@@ -39,11 +42,11 @@ def jumps(nodes: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     return tuple(
         Problem(
             ProblemKind.CLOCK_JUMPED,
-            one.name,
-            f"the clock of {one.name or 'the server'} has jumped {'ahead' if one.clock_jump_s > 0 else 'back'} by "
-            f"{age_text(abs(one.clock_jump_s))} within the last hour, so files may have wrong times",
+            node.name,
+            f"the clock of {node.name or 'the server'} has jumped {'ahead' if node.clock_jump_s > 0 else 'back'} by "
+            f"{age_text(abs(node.clock_jump_s))} within the last hour, so files may have wrong times",
             "check its time service",
         )
-        for one in nodes
-        if one.clock_jump_s
+        for node in nodes
+        if node.clock_jump_s
     )

@@ -2,11 +2,11 @@
 
 Every member is asked directly, in parallel, with a short deadline: one node's report about another is unreliable, and the nodes
 of an unhealthy cluster may disagree. Rules:
-- The members are those that the leader names, or without a leader those of the answer with the highest term.
-- A node is the leader when it says so and no other node that answers claims to lead in a higher term.
-- A node is known by its incarnation, at whichever address it answers.
+- The member list comes from the leader or, without a leader, from the reply with the highest term.
+- A node is the leader if it claims to be, and no other responding node claims to lead in a higher term.
+- A node is identified by its incarnation, regardless of the address at which it responds.
 
-`look` asks the nodes of one Raft group, and `look_at_groups` those of all. health.py judges the result.
+`look` queries the nodes of one Raft group, and `look_at_groups` those of all. health.py judges the result.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _ROUNDS_MAX: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """One member. If it does not answer, its indexes are 0 and its texts empty, and `why` has the reason."""
+    """One member. If it does not answer, its indexes are 0 and its strings empty, and `why` has the reason."""
 
     name: str
     incarnation: str
@@ -65,9 +65,9 @@ class NodeView:
     certificate_expiring: bool
 
 
-#: The fields that are in its MemberStatus, and those in its StatusReply.
-_MEMBER: Final = ("name", "incarnation", "client", "admin", "peer", "voter")
-_STATUS: Final = (
+#: The fields of NodeView that are copied from a MemberStatus, and from a StatusReply.
+_MEMBER_FIELDS: Final = ("name", "incarnation", "client", "admin", "peer", "voter")
+_STATUS_FIELDS: Final = (
     *("role", "term", "leader", "index_applied", "index_committed", "index_last"),
     *("read_only", "read_only_reason", "node_id", "certificate_expires_s", "certificate_expiring"),
     *("version", "format", "format_newest"),
@@ -79,26 +79,26 @@ class ClusterView:
     """The state of one Raft group. It has no `nodes` if none of them answers."""
 
     cluster_id: str
-    leader: str  # "": no leader answers
+    leader: str  # empty if no leader responds
     term: int
     nodes: tuple[NodeView, ...]
     damaged: tuple[str, ...] = ()  # volumes in quarantine
     backups: GroupBackups | None = None  # None without a leader, and at a mirror
     cas: tuple[certificate_use.CaUse, ...] = ()
     statuses: Mapping[str, admin_pb2.StatusReply] = field(default_factory=dict)  # of the members that answer, by name
-    clocks_ahead_s: Mapping[str, float] = field(default_factory=dict)  # of this machine's clock
-    stores_lost: tuple[str, ...] = ()  # why these volumes accept no writes
-    group: int = 0  # 0 in a cluster with one
+    clocks_ahead_s: Mapping[str, float] = field(default_factory=dict)  # offsets from this machine's clock
+    stores_lost: tuple[str, ...] = ()  # for each volume that has lost its store, why it accepts no writes
+    group: int = 0  # 0 in a cluster with a single group
     catalog_behind_ms: int = 0
-    mirrors: tuple[changelog_pb2.KnownMirror, ...] = ()  # that follow this group; without a leader, as last logged
-    others: tuple[ClusterView, ...] = ()  # in the first group's view from `look_at_groups`
-    listed: tuple[admin_pb2.RaftGroup, ...] = ()  # the same: all groups, with their addresses
-    silent_at: tuple[str, ...] = ()  # the addresses of a group without `nodes`
-    moved: tuple[str, ...] = ()  # nodes that the cluster knows at other addresses than those in `nodes`
+    mirrors: tuple[changelog_pb2.KnownMirror, ...] = ()  # this group's mirrors; without a leader, as last logged
+    others: tuple[ClusterView, ...] = ()  # the other groups; set by `look_at_groups` in the first group's view
+    listed: tuple[admin_pb2.RaftGroup, ...] = ()  # all groups with their addresses; set together with `others`
+    silent_at: tuple[str, ...] = ()  # the addresses that were tried, if no node responded
+    moved: tuple[str, ...] = ()  # nodes whose registered addresses differ from their actual ones in `nodes`
 
     @property
     def groups(self) -> tuple[ClusterView, ...]:
-        """The view of each Raft group by itself."""
+        """A separate view of each Raft group."""
         return (replace(self, others=()), *self.others)
 
     def status_of(self, name: str) -> admin_pb2.StatusReply:
@@ -107,23 +107,23 @@ class ClusterView:
 
     @property
     def every_backup(self) -> tuple[VolumeProtection, ...]:
-        each = [protection.of_volumes(one.backups, one.mirrors) for one in self.groups if one.backups is not None]
-        return tuple([volume for volumes in each for volume in volumes])
+        per_group = [protection.of_volumes(group.backups, group.mirrors) for group in self.groups if group.backups is not None]
+        return tuple([volume for volumes in per_group for volume in volumes])
 
     @property
     def leader_first(self) -> list[str]:
-        """The admin addresses. Asking a silent node first would cost a long timeout."""
+        """The admin addresses, with the leader first and unresponsive nodes last, because those cost a long timeout."""
         ranked = sorted(self.nodes, key=lambda node: (not node.answers, node.name != self.leader))
         return [node.admin for node in ranked]
 
     @property
     def with_leaders(self) -> list[admin_pb2.RaftGroup]:
-        """Those of `listed` that have a leader, each with that one's admin address."""
-        led = {one.group: one.leader_first[:1] for one in self.groups if one.leader}
+        """The groups in `listed` that have a leader, each with only its leader's admin address."""
+        leader_addresses = {view.group: view.leader_first[:1] for view in self.groups if view.leader}
         return [
-            admin_pb2.RaftGroup(number=one.number, client=one.client, admin=led[one.number])
-            for one in self.listed
-            if one.number in led
+            admin_pb2.RaftGroup(number=group.number, client=group.client, admin=leader_addresses[group.number])
+            for group in self.listed
+            if group.number in leader_addresses
         ]
 
     @property
@@ -147,32 +147,36 @@ class _Answer(NamedTuple):
     members: admin_pb2.MembersReply | None
     why: str = ""
     is_denied: bool = False
-    at_s: float = 0.0  # when the status arrived, by this machine's clock
+    received_s: float = 0.0  # when the status arrived, by this machine's clock
 
 
 def silence(addresses: Sequence[str], group: int = 0) -> ClusterView:
-    """The view if no node answers at these addresses."""
+    """Return the view of a group in which no node responds at these addresses."""
     return ClusterView("", "", 0, (), group=group, silent_at=tuple(addresses))
 
 
 def look(addresses: Sequence[str], connect: Callable[[str], AbstractContextManager[AdminClient]]) -> ClusterView:
-    """The cluster to which these administration addresses belong. Raises ClientError if no node answers; its exit code is
-    DENIED if the credentials were refused."""
+    """Query all members of the Raft group at these admin addresses, and return its view.
+
+    Raises ClientError if no node responds, with the exit code DENIED if the credentials were refused.
+    """
     with ThreadPoolExecutor(_THREADS, "look") as pool:
 
-        def ask(wanted: Iterable[str]) -> dict[str, _Answer]:
-            return {answer.address: answer for answer in pool.map(lambda a: _ask(a, connect), dict.fromkeys(wanted))}
+        def ask(targets: Iterable[str]) -> dict[str, _Answer]:
+            return {answer.address: answer for answer in pool.map(lambda a: _ask(a, connect), dict.fromkeys(targets))}
 
         answers = ask(addresses)
-        known = _told(answers)
-        if known is None:
+        membership = _best_membership(answers)
+        if membership is None:
             is_denied = any(answer.is_denied for answer in answers.values())
-            raise ClientError(_nobody(answers), exit_code=ExitCode.DENIED if is_denied else ExitCode.UNAVAILABLE)
+            raise ClientError(_failure_text(answers), exit_code=ExitCode.DENIED if is_denied else ExitCode.UNAVAILABLE)
         for _ in range(_ROUNDS_MAX):
-            missing = {member.admin for member in known.members} - answers.keys()
+            missing = {member.admin for member in membership.members} - answers.keys()
             answers |= ask(sorted(missing))
-            known = _told(answers) or known  # a node of the second round may be the leader, and name further members
-    return _view(known, answers)
+            membership = (
+                _best_membership(answers) or membership
+            )  # a newly queried node may be the leader, and know more members
+    return _view(membership, answers)
 
 
 def look_at_groups(
@@ -180,98 +184,133 @@ def look_at_groups(
     connect: Callable[[str], AbstractContextManager[AdminClient]],
     known: Sequence[admin_pb2.RaftGroup] = (),
 ) -> ClusterView:
-    """The view of all Raft groups. `known`: `listed` of an earlier view. Raises ClientError if no group answers."""
+    """Return the view of all Raft groups. `known` is an earlier view's `listed`. Raises ClientError if no group responds."""
     try:
-        asked = look(addresses, connect)
+        initial_view = look(addresses, connect)
     except ClientError as error:
         if error.exit_code == ExitCode.DENIED or not (listed := all_groups.find_others(addresses, connect, known)):
             raise
-        asked = silence(addresses, FIRST)
+        initial_view = silence(addresses, FIRST)
     else:
-        answering = [node.admin for node in asked.nodes if node.answers]
-        if not asked.group or not (listed := all_groups.find(answering, connect, known) or list(known)):
-            return asked
+        answering = [node.admin for node in initial_view.nodes if node.answers]
+        if not initial_view.group or not (listed := all_groups.find(answering, connect, known) or list(known)):
+            return initial_view
 
-    def of_group(one: admin_pb2.RaftGroup) -> ClusterView:
-        if one.number == asked.group and (asked.nodes or set(one.admin) <= set(addresses)):
-            return asked
+    def view_of_group(group: admin_pb2.RaftGroup) -> ClusterView:
+        if group.number == initial_view.group and (initial_view.nodes or set(group.admin) <= set(addresses)):
+            return initial_view
         with contextlib.suppress(ClientError):
-            if (view := look(one.admin, connect)).group == one.number:
+            if (view := look(group.admin, connect)).group == group.number:
                 return view
-        return silence(one.admin, one.number)
+        return silence(group.admin, group.number)
 
     with ThreadPoolExecutor(len(listed), "groups") as pool:
-        first, *others = pool.map(of_group, listed)
+        first, *others = pool.map(view_of_group, listed)
     return replace(first, others=tuple(others), listed=tuple(listed))
 
 
 def _ask(address: str, connect: Callable[[str], AbstractContextManager[AdminClient]]) -> _Answer:
     try:
         with connect(address) as node:
-            status, at_s = node.status(brief=True), time.time()
-            return _Answer(address, status, node.members(), at_s=at_s)
+            status = node.status(brief=True)
+            received_s = time.time()
+            return _Answer(address, status, node.members(), received_s=received_s)
     except ClientError as error:
         return _Answer(address, None, None, str(error), error.exit_code == ExitCode.DENIED)
 
 
-def _told(answers: dict[str, _Answer]) -> admin_pb2.MembersReply | None:
-    """The leader's reply, or else the one with the highest term, from the cluster of the first answer."""
+def _best_membership(answers: dict[str, _Answer]) -> admin_pb2.MembersReply | None:
+    """Return the reply with the highest term, preferring the leader's. Only the first responding node's cluster counts."""
     replies = [reply for answer in answers.values() if (reply := answer.members) is not None]
-    same = [reply for reply in replies if reply.cluster_id == replies[0].cluster_id]
-    return max(same, key=lambda reply: (reply.term, reply.leader == reply.name, reply.name), default=None)
+    same_cluster = [reply for reply in replies if reply.cluster_id == replies[0].cluster_id]
+    return max(same_cluster, key=lambda reply: (reply.term, reply.leader == reply.name, reply.name), default=None)
 
 
-def _nobody(answers: dict[str, _Answer]) -> str:
-    whys = dict.fromkeys(answer.why for answer in answers.values())
-    return "; ".join(whys)
+def _failure_text(answers: dict[str, _Answer]) -> str:
+    reasons = dict.fromkeys(answer.why for answer in answers.values())
+    return "; ".join(reasons)
 
 
-def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> ClusterView:
-    leads = known.leader == known.name and bool(known.leader)
-    nodes = [_node(known.cluster_id, one, _answer_of(one, known, answers), leads) for one in known.members]
+def _view(membership: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> ClusterView:
+    has_leader = membership.leader == membership.name and bool(membership.leader)
+    nodes = [
+        _node(membership.cluster_id, member, _answer_of(member, membership, answers), has_leader)
+        for member in membership.members
+    ]
     moved = [
-        n.name for n, m in zip(nodes, known.members, strict=True) if (n.peer, n.client, n.admin) != (m.peer, m.client, m.admin)
+        node.name
+        for node, member in zip(nodes, membership.members, strict=True)
+        if (node.peer, node.client, node.admin) != (member.peer, member.client, member.admin)
     ]
     nodes.sort(key=lambda node: node.name)
-    asked = next((one.status for one in answers.values() if one.members is known), None)
-    backups = protection.of_status(asked) if asked is not None else None
-    ours = [one.status for one in answers.values() if one.status is not None and one.status.cluster_id == known.cluster_id]
-    damaged = sorted({one.volume for status in ours for one in status.quarantines})
-    leader, cas = known.leader if leads else "", certificate_use.of_nodes(ours)
-    timed = [(one.status, one.at_s) for one in answers.values() if one.status is not None and one.status in ours]
-    ahead_s = {status.name: status.time_ns / 1e9 - at_s for status, at_s in timed if status.time_ns}
-    own = {member.name: _answer_of(member, known, answers) for member in known.members}
-    statuses = {name: answer.status for name, answer in own.items() if answer and answer.status and answer.status in ours}
-    view = ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, statuses, ahead_s)
+    best_status = next((answer.status for answer in answers.values() if answer.members is membership), None)
+    backups = protection.of_status(best_status) if best_status is not None else None
+    cluster_statuses = [
+        answer.status
+        for answer in answers.values()
+        if answer.status is not None and answer.status.cluster_id == membership.cluster_id
+    ]
+    damaged = sorted({quarantine.volume for status in cluster_statuses for quarantine in status.quarantines})
+    leader = membership.leader if has_leader else ""
+    cas = certificate_use.of_nodes(cluster_statuses)
+    timed = [
+        (answer.status, answer.received_s)
+        for answer in answers.values()
+        if answer.status is not None and answer.status in cluster_statuses
+    ]
+    ahead_s = {status.name: status.time_ns / 1e9 - received_s for status, received_s in timed if status.time_ns}
+    member_answers = {member.name: _answer_of(member, membership, answers) for member in membership.members}
+    statuses = {
+        name: answer.status
+        for name, answer in member_answers.items()
+        if answer and answer.status and answer.status in cluster_statuses
+    }
+    view = ClusterView(
+        membership.cluster_id, leader, membership.term, tuple(nodes), tuple(damaged), backups, cas, statuses, ahead_s
+    )
     view = replace(view, moved=tuple(moved))
-    if asked is None:
+    if best_status is None:
         return view
-    view = replace(view, stores_lost=tuple(asked.stores_lost), mirrors=tuple(asked.mirrors))
-    return replace(view, group=asked.group, catalog_behind_ms=asked.catalog_behind_ms)
+    view = replace(view, stores_lost=tuple(best_status.stores_lost), mirrors=tuple(best_status.mirrors))
+    return replace(view, group=best_status.group, catalog_behind_ms=best_status.catalog_behind_ms)
 
 
-def _answer_of(member: admin_pb2.MemberStatus, known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> _Answer | None:
-    """The member's own answer, or else that at its address, unless another member has moved there."""
-    ours = {one.status.node_id: one for one in answers.values() if one.status and one.status.cluster_id == known.cluster_id}
-    if member.incarnation in ours:
-        return ours[member.incarnation]
-    there = answers.get(member.admin)
-    if there is not None and there.status is not None and any(ours.get(one.incarnation) is there for one in known.members):
-        return _Answer(member.admin, None, None, f"node {there.status.name} has this address now")
-    return there
+def _answer_of(
+    member: admin_pb2.MemberStatus, membership: admin_pb2.MembersReply, answers: dict[str, _Answer]
+) -> _Answer | None:
+    """Return the member's own answer, or else the answer from its address, unless another member has moved there."""
+    by_node_id = {
+        answer.status.node_id: answer
+        for answer in answers.values()
+        if answer.status and answer.status.cluster_id == membership.cluster_id
+    }
+    if member.incarnation in by_node_id:
+        return by_node_id[member.incarnation]
+    at_address = answers.get(member.admin)
+    if (
+        at_address is not None
+        and at_address.status is not None
+        and any(by_node_id.get(other.incarnation) is at_address for other in membership.members)
+    ):
+        return _Answer(member.admin, None, None, f"node {at_address.status.name} has this address now")
+    return at_address
 
 
-def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | None, led: bool) -> NodeView:
+def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | None, has_leader: bool) -> NodeView:
     status = admin_pb2.StatusReply()
-    answers, why = False, answer.why if answer is not None else ""
+    answers = False
+    reason = answer.why if answer is not None else ""
     if answer is not None and answer.status is not None:
-        if answers := answer.status.cluster_id == cluster_id:
+        answers = answer.status.cluster_id == cluster_id
+        if answers:
             status = answer.status
         else:
-            why = f"a node of another cluster, {answer.status.cluster_id}, has this address"
-    told = {name: getattr(member, name) for name in _MEMBER} | {name: getattr(status, name) for name in _STATUS}
+            reason = f"a node of another cluster, {answer.status.cluster_id}, has this address"
+    fields = {name: getattr(member, name) for name in _MEMBER_FIELDS} | {name: getattr(status, name) for name in _STATUS_FIELDS}
     if answer is not None and answer.members is not None and answer.members.own.peer and status.node_id == member.incarnation:
-        told |= {name: getattr(answer.members.own, name) for name in ("peer", "client", "admin")}
-    # A node that was away gets the log in seconds, but may need minutes to apply it, and cannot serve until then.
+        fields |= {name: getattr(answer.members.own, name) for name in ("peer", "client", "admin")}
+    # A node that was down receives the log in seconds, but may need minutes to apply it, and cannot serve until then.
     lag = member.lag + max(status.index_committed - status.index_applied, 0)
-    return NodeView(**told, answers=answers, why=why, reachable=led and member.reachable, lag=lag if led else None)
+    return NodeView(
+        **fields, answers=answers, why=reason, reachable=has_leader and member.reachable, lag=lag if has_leader else None
+    )

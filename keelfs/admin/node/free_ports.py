@@ -10,10 +10,10 @@ from typing import Final
 
 from keelfs.base.errors import ClientError
 
-#: Below the ports that the kernel gives to outgoing connections, which could take them between two starts.
+#: This range is below the kernel's ephemeral ports, which an outgoing connection could take while a server restarts.
 PORTS = range(10_000, 32_000)
-#: The servers of these ports may start after their reservation has ended.
-_given: Final[deque[int]] = deque(maxlen=1000)
+#: Recently returned ports. They are not reused, because their servers may start after the reservation has expired.
+_recent_ports: Final[deque[int]] = deque(maxlen=1000)
 
 
 def free_port_pair() -> int:
@@ -22,23 +22,25 @@ def free_port_pair() -> int:
 
 
 def free_ports(count: int, run: int, apart: int = 0) -> list[int]:
-    """Reserve ports on loopback, each the first of `run` free neighbours, and at least `apart` from each other.
+    """Reserve `count` ranges of `run` consecutive loopback ports, and return the first port of each.
 
-    No call in another process returns them within the next minute. Their servers must set SO_REUSEADDR, as most do."""
-    draw = random.SystemRandom()
-    found: list[int] = []
+    The returned ports are at least `apart` from each other. No call in another process returns them within the next minute.
+    Their servers must set SO_REUSEADDR, as most do.
+    """
+    rng = random.SystemRandom()
+    ports: list[int] = []
     for _ in range(1000):
-        port = draw.randrange(PORTS.start, PORTS.stop - run)
+        port = rng.randrange(PORTS.start, PORTS.stop - run)
         numbers = range(port, port + run)
-        if any(number in _given for number in numbers) or any(abs(port - one) < apart for one in found):
+        if any(number in _recent_ports for number in numbers) or any(abs(port - other) < apart for other in ports):
             continue
         with contextlib.suppress(OSError):
             _reserve(numbers)
-            _given.extend(numbers)
-            found.append(port)
-            if len(found) == count:
-                return found
-    raise ClientError(f"127.0.0.1 has too few free ports: {count} times {run} neighbouring ones are needed")
+            _recent_ports.extend(numbers)
+            ports.append(port)
+            if len(ports) == count:
+                return ports
+    raise ClientError(f"127.0.0.1 has too few free ports: {count} ranges of {run} consecutive ports are needed")
 
 
 def _reserve(numbers: range) -> None:

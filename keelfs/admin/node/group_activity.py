@@ -1,4 +1,4 @@
-"""Joins the activity of several Raft groups into that of their cluster, and says which volume to move."""
+"""Merges the activity of several Raft groups into a cluster-wide view, and suggests which volume to move."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from keelfs.protos import admin_pb2
 
 MOVE: Final = "group-busy"  # the cause of the hint
-#: Parts of a core. A group is much busier than another from BUSY on, if it also has twice the other's load.
+#: CPU use as a fraction of a core. A group is much busier than another if it uses at least BUSY, and twice as much as the
+#: other.
 BUSY: Final = 0.5
 _GAIN_MIN: Final = 0.05
 _LISTED_MAX: Final = 20
@@ -32,13 +33,13 @@ _PERIOD_S: Final = 20.0
 
 
 class Leaders:
-    """Asks the leaders of `groups`. Each method raises ClientError if none answers."""
+    """Queries the leaders of `groups`. Each method raises ClientError if none responds."""
 
     def __init__(
         self,
         groups: Iterable[admin_pb2.RaftGroup],
         connect: all_groups.Connect,
-        limit_s: float | None = all_groups.PATIENCE_S,
+        limit_s: float | None = all_groups.GROUP_TIMEOUT_S,
     ) -> None:
         self._groups = tuple(groups)
         self._connect = connect
@@ -48,37 +49,41 @@ class Leaders:
         return all_groups.ask_leaders(self._groups, self._connect, call, self._limit_s)
 
     def volumes(self) -> Gathered[list[admin_pb2.Volume]]:
-        found = self.ask(lambda client: client.own_volumes())
-        return Gathered(joined_volumes(found.value.values()), found.missing)
+        gathered = self.ask(lambda client: client.own_volumes())
+        return Gathered(joined_volumes(gathered.value.values()), gathered.missing)
 
     def overview(self) -> Gathered[pb.OverviewReply]:
-        found = self.ask(lambda client: client.overview())
-        joined = overview_of(found.value)
-        server = next((at for one in self._groups for at in one.client), "SERVER")
+        gathered = self.ask(lambda client: client.overview())
+        joined = overview_of(gathered.value)
+        server = next((address for group in self._groups for address in group.client), "SERVER")
         if (hint := move_hint(joined.groups, server)) is not None:
             joined.hints.insert(0, hint)
-        return Gathered(joined, found.missing)
+        return Gathered(joined, gathered.missing)
 
     def mounts(self, request: pb.MountsRequest) -> Gathered[pb.MountsReply]:
-        """One page of all groups' mounts. Any group may have the whole page, so each sends its mounts up to its end."""
+        """Return one page of the mounts of all groups.
+
+        The whole page may come from a single group, so each group sends all its mounts up to the end of the page.
+        """
         end = request.offset + min(request.limit or MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX)
         if end > MOUNTS_MAX:
-            why = f"with several Raft groups, only the first {MOUNTS_MAX} mounts are listed; search, or choose a volume"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
-        found = self.ask(lambda client: _first_mounts(client, request, end))
-        replies = found.value.values()
-        ranked = chain.from_iterable(zip(one.ranks, one.mounts, strict=True) for one in replies)
-        every = [mount for _, mount in sorted(ranked, key=lambda pair: (pair[0].number, pair[0].text))]
-        total, window_ms = sum(one.total for one in replies), max(one.window_ms for one in replies)
-        return Gathered(pb.MountsReply(total=total, window_ms=window_ms, mounts=every[request.offset : end]), found.missing)
+            message = f"with several Raft groups, only the first {MOUNTS_MAX} mounts are listed; search, or choose a volume"
+            raise ClientError(message, exit_code=ExitCode.USAGE)
+        gathered = self.ask(lambda client: _first_mounts(client, request, end))
+        replies = gathered.value.values()
+        ranked = chain.from_iterable(zip(reply.ranks, reply.mounts, strict=True) for reply in replies)
+        mounts = [mount for _, mount in sorted(ranked, key=lambda pair: (pair[0].number, pair[0].text))]
+        total = sum(reply.total for reply in replies)
+        window_ms = max(reply.window_ms for reply in replies)
+        return Gathered(pb.MountsReply(total=total, window_ms=window_ms, mounts=mounts[request.offset : end]), gathered.missing)
 
     def timeline(self) -> Gathered[pb.TimelineReply]:
-        found = self.ask(lambda client: client.timeline().periods)
-        return Gathered(pb.TimelineReply(periods=timeline_of(list(found.value.values()))), found.missing)
+        gathered = self.ask(lambda client: client.timeline().periods)
+        return Gathered(pb.TimelineReply(periods=timeline_of(list(gathered.value.values()))), gathered.missing)
 
     def nearly_full(self) -> Gathered[list[pb.Limit]]:
-        found = self.ask(lambda client: client.nearly_full())
-        return Gathered(list(chain.from_iterable(found.value.values())), found.missing)
+        gathered = self.ask(lambda client: client.nearly_full())
+        return Gathered(list(chain.from_iterable(gathered.value.values())), gathered.missing)
 
 
 def _first_mounts(client: AdminClient, request: pb.MountsRequest, count: int) -> pb.MountsReply:
@@ -93,70 +98,77 @@ def _first_mounts(client: AdminClient, request: pb.MountsRequest, count: int) ->
 
 
 def overview_of(replies: Mapping[int, pb.OverviewReply]) -> pb.OverviewReply:
-    every = replies.values()
-    ranked = [(rank, _in_group(hint, number)) for number, one in replies.items() for rank, hint in enumerate(one.hints)]
-    hot, growing, users = (chain.from_iterable(getattr(one, name) for one in every) for name in ("hot", "growing", "users"))
+    overviews = replies.values()
+    ranked = [(rank, _in_group(hint, number)) for number, reply in replies.items() for rank, hint in enumerate(reply.hints)]
+    hot, growing, users = (
+        chain.from_iterable(getattr(reply, name) for reply in overviews) for name in ("hot", "growing", "users")
+    )
     return pb.OverviewReply(
-        window_ms=max(one.window_ms for one in every),
-        sessions=sum(one.sessions for one in every),
-        at_mounts=_rates(one.at_mounts for one in every),
-        at_leader=_rates(one.at_leader for one in every),
-        at_store=_rates(one.at_store for one in every),
-        read_bytes_per_s=sum(one.read_bytes_per_s for one in every),
-        written_bytes_per_s=sum(one.written_bytes_per_s for one in every),
-        store_errors_per_s=sum(one.store_errors_per_s for one in every),
-        hot=sorted(hot, key=lambda one: -one.changes_per_s)[:_LISTED_MAX],
-        growing=sorted(growing, key=lambda one: (-one.bytes_per_s, -one.inodes_per_s))[:_LISTED_MAX],
-        users=[pb.UserLoad(**one._asdict()) for one in busiest(map(load_of, users), _LISTED_MAX)],
+        window_ms=max(reply.window_ms for reply in overviews),
+        sessions=sum(reply.sessions for reply in overviews),
+        at_mounts=_rates(reply.at_mounts for reply in overviews),
+        at_leader=_rates(reply.at_leader for reply in overviews),
+        at_store=_rates(reply.at_store for reply in overviews),
+        read_bytes_per_s=sum(reply.read_bytes_per_s for reply in overviews),
+        written_bytes_per_s=sum(reply.written_bytes_per_s for reply in overviews),
+        store_errors_per_s=sum(reply.store_errors_per_s for reply in overviews),
+        hot=sorted(hot, key=lambda entry: -entry.changes_per_s)[:_LISTED_MAX],
+        growing=sorted(growing, key=lambda entry: (-entry.bytes_per_s, -entry.inodes_per_s))[:_LISTED_MAX],
+        users=[pb.UserLoad(**load._asdict()) for load in busiest(map(load_of, users), _LISTED_MAX)],
         hints=[hint for _, hint in sorted(ranked, key=lambda pair: pair[0])[: _LISTED_MAX - 1]],
-        groups=chain.from_iterable(one.groups for one in every),
+        groups=chain.from_iterable(reply.groups for reply in overviews),
     )
 
 
 def _in_group(hint: pb.Hint, number: int) -> pb.Hint:
-    if not hint.volume and not hint.session:  # it is about the leader, or about many mounts
+    if not hint.volume and not hint.session:  # the hint concerns the leader, or many mounts
         hint.text = f"Raft group {number}: {hint.text}"
     return hint
 
 
 def _rates(lists: Iterable[Iterable[pb.Rate]]) -> list[pb.Rate]:
     by_operation: defaultdict[str, list[pb.Rate]] = defaultdict(list)
-    for one in chain.from_iterable(lists):
-        by_operation[one.operation].append(one)
-    found = []
+    for part in chain.from_iterable(lists):
+        by_operation[part.operation].append(part)
+    rates = []
     for operation, parts in by_operation.items():
-        whole = Durations.total(Durations(list(one.counts), one.mean_s * sum(one.counts)) for one in parts if one.counts)
-        rate = pb.Rate(operation=operation, per_s=sum(one.per_s for one in parts))
-        rate.mean_s = whole.sum_s / max(sum(whole.counts), 1)
-        rate.p50_s, rate.p99_s = quantile_s(whole.counts, 0.5), quantile_s(whole.counts, 0.99)
-        found.append(rate)
-    return sorted(found, key=lambda one: (bool(one.operation), -one.per_s, one.operation))
+        durations = Durations.total(
+            Durations(list(part.counts), part.mean_s * sum(part.counts)) for part in parts if part.counts
+        )
+        rate = pb.Rate(operation=operation, per_s=sum(part.per_s for part in parts))
+        rate.mean_s = durations.sum_s / max(sum(durations.counts), 1)
+        rate.p50_s, rate.p99_s = quantile_s(durations.counts, 0.5), quantile_s(durations.counts, 0.99)
+        rates.append(rate)
+    return sorted(rates, key=lambda rate: (bool(rate.operation), -rate.per_s, rate.operation))
 
 
 def timeline_of(timelines: Sequence[Sequence[pb.Period]]) -> list[pb.Period]:
-    """Merge the groups' timelines at the times of the longest one. The latency is that of the slowest group."""
-    found = []
-    for age_s in [one.age_s for one in max(timelines, key=len)]:
-        nearest = [min(periods, key=lambda one: abs(one.age_s - age_s)) for periods in timelines if periods]
-        parts = [one for one in nearest if abs(one.age_s - age_s) <= _PERIOD_S]
-        found.append(
+    """Merge the groups' timelines, using the sample times of the longest. The latency is that of the slowest group."""
+    merged = []
+    for age_s in [period.age_s for period in max(timelines, key=len)]:
+        nearest = [min(periods, key=lambda period: abs(period.age_s - age_s)) for periods in timelines if periods]
+        parts = [period for period in nearest if abs(period.age_s - age_s) <= _PERIOD_S]
+        merged.append(
             pb.Period(
                 age_s=age_s,
-                operations_per_s=sum(one.operations_per_s for one in parts),
-                read_bytes_per_s=sum(one.read_bytes_per_s for one in parts),
-                written_bytes_per_s=sum(one.written_bytes_per_s for one in parts),
-                errors_per_s=sum(one.errors_per_s for one in parts),
-                p99_s=max([one.p99_s for one in parts if one.HasField("p99_s")], default=None),
+                operations_per_s=sum(period.operations_per_s for period in parts),
+                read_bytes_per_s=sum(period.read_bytes_per_s for period in parts),
+                written_bytes_per_s=sum(period.written_bytes_per_s for period in parts),
+                errors_per_s=sum(period.errors_per_s for period in parts),
+                p99_s=max([period.p99_s for period in parts if period.HasField("p99_s")], default=None),
             )
         )
-    return found
+    return merged
 
 
 def move_hint(groups: Sequence[pb.GroupActivity], server: str) -> pb.Hint | None:
-    """The busiest volume whose move would relieve a busy group. A volume's share of its group's requests stands for its
-    share of the CPU. One that makes nearly all the load stays, because it would only make another group as busy."""
-    target = min((one for one in groups if not one.draining), key=lambda one: one.cpu_ratio, default=None)
-    for source in sorted(groups, key=lambda one: -one.cpu_ratio):
+    """Return a hint to move the busiest volume whose move would relieve a busy group, or None.
+
+    A volume's share of the CPU is estimated from its share of the group's requests. A volume that causes nearly all the load is
+    not suggested, because it would only make another group equally busy.
+    """
+    target = min((group for group in groups if not group.draining), key=lambda group: group.cpu_ratio, default=None)
+    for source in sorted(groups, key=lambda group: -group.cpu_ratio):
         if target is None or source.cpu_ratio < max(BUSY, 2 * target.cpu_ratio):
             break
         for volume in source.busiest:

@@ -1,10 +1,10 @@
-"""Where a node keeps its further Raft groups, below the data directory D of its first group.
+"""Where a node keeps its additional Raft groups, below the data directory D of its first group.
 
 D/groups/N/           the data directory of group N
 D/groups/N.command    the release and the arguments of its last server
 D/groups/N.removed/   its last data directory, after the group has removed this node
 D/groups-started/N    exists if group N has ever run here. It is outside groups/, which may be a disk of its own
-D/groups-wanted       the number of `cluster init --groups`, until the catalog has that many groups
+D/groups-wanted       the value of `cluster init --groups`, until the catalog has that many groups
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _WANTED: Final = "groups-wanted"
 
 
 def path(data: Path, group: int) -> Path:
-    """The data directory of a group, also of the first."""
+    """Return the data directory of a group. For the first group, this is `data` itself."""
     return data if group == FIRST else data / GROUPS / str(group)
 
 
@@ -46,27 +46,33 @@ def further(data: Path) -> list[int]:
 
 
 def chosen(data: Path, group: int | None) -> dict[int, Path]:
-    """The directories of one group, or of all that are not empty, the first one last. Raises ClientError, OSError."""
+    """Return the directory of `group`, or if it is None, all nonempty group directories with the first group last.
+
+    Raises ClientError and OSError.
+    """
     if group is None:
-        return {one: path(data, one) for one in further(data) if os.listdir(path(data, one))} | {FIRST: data}
+        return {number: path(data, number) for number in further(data) if os.listdir(path(data, number))} | {FIRST: data}
     if group != FIRST and group not in further(data):
         raise ClientError(f"{data} has no data of Raft group {group}; use one of its nodes", exit_code=ExitCode.USAGE)
     return {group: path(data, group)}
 
 
 def removal_advice(lost: Set[int]) -> str:
-    """What to delete on a node that must join these groups anew. It may have the only copy of any other group."""
+    """Describe what to delete on a node that must rejoin the groups `lost`.
+
+    The data of other groups must be kept, because the node may have the only copy.
+    """
     steps = [f"empty the data directory, but keep `{GROUPS}` and `{STARTED}` if it has them"] * (FIRST in lost)
-    return "; ".join([*steps, *[f"delete {GROUPS}/{one}" for one in sorted(lost - {FIRST})]])
+    return "; ".join([*steps, *[f"delete {GROUPS}/{group}" for group in sorted(lost - {FIRST})]])
 
 
 def lock(directory: Path) -> Path:
-    """The file that the server of a data directory has locked."""
+    """Return the lock file that the server of a data directory holds."""
     return directory / "state" / "keelfs.lock"
 
 
 def settings(first: NodeSettings, group: int) -> NodeSettings:
-    """The settings of a node in another group."""
+    """Derive a node's settings in `group` from its settings in the first group."""
     addresses: dict[str, Any] = {name: shifted(getattr(first, name), FIRST, group) for name in ADDRESSES}
     return replace(first, **addresses)
 
@@ -86,7 +92,7 @@ def command_file(data: Path, group: int) -> Path:
 
 
 def set_aside(data: Path, group: int) -> Path:
-    """Rename the directory of a group whose server has ended, and return the new name. Raises OSError."""
+    """Rename the directory of a group whose server has exited, and return the new name. Raises OSError."""
     aside = data / GROUPS / f"{group}.removed"
     shutil.rmtree(aside, ignore_errors=True)
     path(data, group).rename(aside)
@@ -95,7 +101,7 @@ def set_aside(data: Path, group: int) -> Path:
 
 
 def wanted(data: Path) -> int:
-    """How many groups the node is to create; 0: none. Raises OSError."""
+    """Return the number of groups that the node should create, or 0 if no request is pending. Raises OSError."""
     try:
         return int((data / _WANTED).read_text())
     except (FileNotFoundError, ValueError):

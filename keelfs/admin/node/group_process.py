@@ -1,7 +1,8 @@
-"""The server process of one further Raft group on this node.
+"""The server process of one additional Raft group on this node.
 
-It has a session of its own, and outlives the first group's process unless that stops it. The next start adopts it: the lock of
-its data directory names it. A server of another release, or with other options, is restarted instead.
+It runs in its own process session, and outlives the first group's server unless that server stops it. At its next start, the
+first group's server finds it through the lock of its data directory, and adopts it. A server with a different release or
+different options is restarted instead.
 """
 
 from __future__ import annotations
@@ -38,30 +39,34 @@ _RESTART: Final = RetryPolicy(1.0, 30.0, immediate=1)
 _SETTLED_S: Final = 60.0  # a server that has run for this long restarts at once
 
 
-def arguments_for(group: int, data: Path, first: NodeSettings, metrics: str, given: Sequence[str]) -> list[str]:
-    """The arguments of a group's server. `given`: those of the first group's; of a repeated option, the last value counts."""
-    words = [word for word in given if word != "--dashboard"]
-    if "--ready-fd" in words:
-        at = words.index("--ready-fd")
-        del words[at : at + 2]
-    made = group_directory.settings(first, group)
-    options = {name: getattr(made, name) for name in (*group_directory.ADDRESSES, "name", "tls_ca", "tls_cert", "tls_key")}
+def arguments_for(group: int, data: Path, first: NodeSettings, metrics: str, first_arguments: Sequence[str]) -> list[str]:
+    """Return the command-line arguments of a group's server.
+
+    The group's options are appended to `first_arguments`, those of the first group's server, because an option's last value
+    wins.
+    """
+    argv = [word for word in first_arguments if word != "--dashboard"]
+    if "--ready-fd" in argv:
+        index = argv.index("--ready-fd")
+        del argv[index : index + 2]
+    settings = group_directory.settings(first, group)
+    options = {name: getattr(settings, name) for name in (*group_directory.ADDRESSES, "name", "tls_ca", "tls_cert", "tls_key")}
     options |= {
         "metrics": metrics and shifted(metrics, FIRST, group),
         "data": group_directory.path(data, group),
         "group": group,
     }
-    words += [word for name, value in options.items() if value for word in (f"--{name.replace('_', '-')}", str(value))]
-    return [*words, "--insecure"] if made.insecure else words
+    argv += [word for name, value in options.items() if value for word in (f"--{name.replace('_', '-')}", str(value))]
+    return [*argv, "--insecure"] if settings.insecure else argv
 
 
 class GroupProcess:
-    """A group's server process, used by one thread except for `interrupt`. `made`: the node's settings in this group."""
+    """A group's server process. `settings` are the node's settings in this group. Only `interrupt` is thread-safe."""
 
-    def __init__(self, data: Path, group: int, made: NodeSettings, arguments: Sequence[str]) -> None:
+    def __init__(self, data: Path, group: int, settings: NodeSettings, arguments: Sequence[str]) -> None:
         self._data = data
         self._group = group
-        self._made = made
+        self._settings = settings
         self._arguments = arguments
         self._command = json.dumps([__version__, *arguments])
         self._directory = group_directory.path(data, group)
@@ -72,14 +77,17 @@ class GroupProcess:
         self._started_s = self._due_s = 0.0
 
     def keep_running(self) -> bool:
-        """Start the server if that is due, and wait until it is ready. Returns whether it runs. Raises ClientError, OSError."""
+        """Start the server if a start is due, and wait until it is ready.
+
+        Returns whether the server is running. Raises ClientError and OSError.
+        """
         if self._child is not None:
             if (code := self._child.poll()) is None:
                 return True
             _log.warning("the server of a Raft group has ended; restarting it", group=self._group, exit_code=code)
             self._child = None
             self._start_later()
-            return False  # the caller notes the loss first, because a start may take long
+            return False  # let the caller record the failure first, because a restart may take long
         if (pid := holder(self._lock)) is not None and self._adopt(pid):
             return True
         if time.monotonic() >= self._due_s:
@@ -101,17 +109,19 @@ class GroupProcess:
         self._started_s = time.monotonic()
         try:
             group_directory.note_start(self._data, self._group)
-            if self._made.peer and node_settings.read(self._directory) != self._made:
-                node_settings.write(self._directory, self._made)
-            with contextlib.suppress(OSError):  # a server starts on a full disk too
+            if self._settings.peer and node_settings.read(self._directory) != self._settings:
+                node_settings.write(self._directory, self._settings)
+            with contextlib.suppress(OSError):  # a full disk must not keep the server from starting
                 group_directory.command_file(self._data, self._group).write_text(self._command)
             self._child = spawn(self._arguments, None, {"NOTIFY_SOCKET": None})
         except ClientError as error:
             self._start_later()
-            why = str(error)
+            reason = str(error)
             if error.exit_code == ServerExitCode.ADDRESS:
-                why = f"it needs the ports of the first group plus {PORTS * (self._group - FIRST)}, also for metrics: {why}"
-            _log.error("the server of a Raft group does not start; retrying", group=self._group, reason=why)
+                reason = (
+                    f"it needs the ports of the first group plus {PORTS * (self._group - FIRST)}, also for metrics: {reason}"
+                )
+            _log.error("the server of a Raft group does not start; retrying", group=self._group, reason=reason)
 
     def _start_later(self) -> None:
         if time.monotonic() - self._started_s > _SETTLED_S:
@@ -119,14 +129,14 @@ class GroupProcess:
         self._due_s = time.monotonic() + self._backoff.next()
 
     def interrupt(self) -> None:
-        """Ask the server to stop, also one that is still starting."""
+        """Ask the server to stop, even if it is still starting."""
         with contextlib.suppress(OSError, ClientError):
             if (pid := confirmed_holder(self._lock)) is not None:
                 os.kill(pid, signal.SIGTERM)
                 os.kill(pid, signal.SIGCONT)
 
     def stop(self) -> None:
-        """Stop the server, and wait until it has ended. Raises ClientError, OSError."""
+        """Stop the server, and wait until it has exited. Raises ClientError, OSError."""
         self.interrupt()
         end([self._lock])
         if self._child is not None:

@@ -1,17 +1,17 @@
-"""Which nodes a Raft group should have, and which of them should lead. Pure; group_keeper.py acts on it.
+"""Which nodes a Raft group should have, and which of them should lead. These rules do no I/O; group_keeper.py applies them.
 
 Members
-- A group without `nodes` has the members of the first group, with their roles there. So has a group none of whose `nodes` is a
-  member, as in a restored cluster. Otherwise its `nodes` are its voters.
-- A node that has left the cluster is removed when it has also been unreachable for DEPARTED_S. `cluster remove` normally does
-  that before. The delay is for a first group that was restored, and gets its nodes back one by one.
-- Any other member is removed only when all wanted voters vote and are reachable. So a group never has fewer working voters than
-  the operator has asked for, unless it had before.
+- A group without `nodes` has the same members and roles as the first group. So does a group none of whose `nodes` is in the
+  cluster, as after a restore. Otherwise its `nodes` are its voters.
+- A node that has left the cluster is removed once it has also been unreachable for DEPARTED_S. Normally `cluster remove` has
+  already removed it. The delay gives a restored first group time to get its nodes back one by one.
+- Any other member is removed only when all desired voters are voting and reachable. So a removal never leaves a group with
+  fewer healthy voters than the operator asked for.
 
 Leaders
-- The preferred leader of group N is the Nth of its voters by name, counted round.
+- The preferred leader of group N is the Nth of its voters by name, wrapping around.
 - Another leader hands over when the preferred one has been reachable, fit and caught up for STEADY_S. That time doubles with
-  each attempt, so that a node that fails again and again gets few.
+  each attempt, so that a node that keeps failing is rarely tried.
 - A leader that an operator has chosen keeps the group for CHOSEN_S.
 """
 
@@ -38,34 +38,42 @@ _STEADY: Final = RetryPolicy(STEADY_S, CHOSEN_S)
 
 
 def wanted(nodes: Sequence[str], first: Mapping[str, bool]) -> Mapping[str, bool]:
-    """The members of a group with these `nodes`, and whether each votes. `first`: the same of the first group."""
+    """Return the desired members of a group with these `nodes`, mapped to whether each votes.
+
+    `first` is the same mapping for the first group.
+    """
     return {name: True for name in nodes if name in first} or first
 
 
-def surplus(nodes: Sequence[str], first: Mapping[str, bool], led: admin_pb2.MembersReply) -> str:
-    """A node of the cluster to remove from the group now, or "". `led`: the members as the group's leader sees them. A voter
-    that should not vote is removed too, and joins again as a learner."""
-    members = wanted(nodes, first)
-    working = {one.name for one in led.members if one.voter and one.reachable and one.lag <= CLOSE}
-    is_complete = working >= {*nodes, *(name for name, votes in members.items() if votes)}
-    for one in sorted(led.members, key=lambda one: one.name == led.leader):
-        if is_complete and one.name in first and (one.name not in members or one.voter > members[one.name]):
-            return one.name
+def surplus(nodes: Sequence[str], first: Mapping[str, bool], leader_view: admin_pb2.MembersReply) -> str:
+    """Return a cluster node that should be removed from the group now, or "".
+
+    `leader_view` is the membership as the group's leader sees it. A voter that should not vote is also removed, and rejoins as
+    a learner.
+    """
+    desired = wanted(nodes, first)
+    healthy = {member.name for member in leader_view.members if member.voter and member.reachable and member.lag <= CLOSE}
+    is_complete = healthy >= {*nodes, *(name for name, votes in desired.items() if votes)}
+    for member in sorted(leader_view.members, key=lambda member: member.name == leader_view.leader):
+        if is_complete and member.name in first and (member.name not in desired or member.voter > desired[member.name]):
+            return member.name
     return ""
 
 
-def moved(group: int, first: Sequence[Member], seen: admin_pb2.MembersReply) -> dict[str, str]:
-    """The peer addresses of the group's unreachable members that the first group knows at another address."""
-    there = {one.name: shifted(one.peer, FIRST, group) for one in first}
+def moved(group: int, first: Sequence[Member], local_view: admin_pb2.MembersReply) -> dict[str, str]:
+    """Return the new peer address of each unreachable member that the first group knows at a different address."""
+    peers = {member.name: shifted(member.peer, FIRST, group) for member in first}
     return {
-        one.name: there[one.name] for one in seen.members if not one.reachable and there.get(one.name, one.peer) != one.peer
+        member.name: peers[member.name]
+        for member in local_view.members
+        if not member.reachable and peers.get(member.name, member.peer) != member.peer
     }
 
 
-def counts(name: str, led: admin_pb2.MembersReply) -> bool:
+def counts(name: str, leader_view: admin_pb2.MembersReply) -> bool:
     """Whether the node counts for the group's majority, as its leader sees it."""
-    one = find(led, name)
-    return one is not None and one.voter and one.reachable and one.lag <= LAG_MAX and not one.HasField("image")
+    member = find(leader_view, name)
+    return member is not None and member.voter and member.reachable and member.lag <= LAG_MAX and not member.HasField("image")
 
 
 class Departures:
@@ -75,15 +83,19 @@ class Departures:
         self._since_s: dict[str, float] = {}
 
     def due(self, first: Mapping[str, bool], reply: admin_pb2.MembersReply, now_s: float) -> str:
-        """One to remove now, or "". Call it every second or so, also while another node leads."""
-        gone = [one.name for one in reply.members if reply.leader == reply.name and one.name not in first and not one.reachable]
-        self._since_s = {name: self._since_s.get(name, now_s) for name in gone}
-        return next((name for name in gone if now_s - self._since_s[name] >= DEPARTED_S), "")
+        """Return a member to remove now, or "". Call this about once a second, even while another node leads."""
+        departed = [
+            member.name
+            for member in reply.members
+            if reply.leader == reply.name and member.name not in first and not member.reachable
+        ]
+        self._since_s = {name: self._since_s.get(name, now_s) for name in departed}
+        return next((name for name in departed if now_s - self._since_s[name] >= DEPARTED_S), "")
 
 
 def preferred(group: int, reply: admin_pb2.MembersReply) -> str:
     """The node that should lead; "" if no voter is known."""
-    voters = sorted(one.name for one in reply.members if one.voter)
+    voters = sorted(member.name for member in reply.members if member.voter)
     return voters[(group - 1) % len(voters)] if voters else ""
 
 
@@ -98,15 +110,22 @@ class LeaderHandover:
         self._attempt_s = 0.0
 
     def due(self, reply: admin_pb2.MembersReply, now_s: float) -> admin_pb2.MemberStatus | None:
-        """The node to hand over to now. Call it every second or so, with the members as this node sees them."""
-        before, self._preferred = self._preferred, preferred(self._group, reply)
-        if before != self._preferred:
+        """Return the node to hand over to now, or None. Call this about once a second with this node's view of the members."""
+        previous = self._preferred
+        self._preferred = preferred(self._group, reply)
+        if previous != self._preferred:
             self._steady_since_s, self._attempts = None, 0
         if reply.leader != reply.name:
             self._steady_since_s = None
             return None
-        heir = find(reply, self._preferred)
-        if heir is None or heir.name == reply.name or not counts(heir.name, reply) or heir.lag > CLOSE or heir.unfit:
+        successor = find(reply, self._preferred)
+        if (
+            successor is None
+            or successor.name == reply.name
+            or not counts(successor.name, reply)
+            or successor.lag > CLOSE
+            or successor.unfit
+        ):
             self._steady_since_s = None
             return None
         if now_s - self._attempt_s > 2 * CHOSEN_S:
@@ -115,5 +134,7 @@ class LeaderHandover:
             self._steady_since_s = now_s
         if now_s - self._steady_since_s < (CHOSEN_S if reply.chosen else _STEADY.delay_s(self._attempts)):
             return None
-        self._steady_since_s, self._attempts, self._attempt_s = None, self._attempts + 1, now_s
-        return heir
+        self._steady_since_s = None
+        self._attempts += 1
+        self._attempt_s = now_s
+        return successor

@@ -1,7 +1,7 @@
 """Lets the server of the first Raft group run the node's other groups: one thread for each (group_keeper.py).
 
-Without groups, it only reads the empty catalog now and then. A clean stop of the first group's server stops the others too.
-After an error or a kill they go on.
+Without additional groups, this only polls the empty catalog. A clean stop of the first group's server also stops the other
+servers. If it fails or is killed, they keep running.
 """
 
 from __future__ import annotations
@@ -32,14 +32,17 @@ if TYPE_CHECKING:
 
 _log = get_logger(__name__)
 
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 _CONFIRM_S: Final = 5.0
-_READY_S: Final = 60.0  # systemd must not stop the first group because another one hangs
+_READY_S: Final = 60.0  # report readiness by then, or systemd would stop the first group because another hangs
 
 
 class GroupServers:
-    """Implements group_keeper.FirstGroup. `arguments`, `metrics`: those of this `keelfs server`. `ready` is told once, when
-    each group that the node knows at its start serves or has failed to start, or after _READY_S."""
+    """Runs a GroupKeeper for each Raft group. Implements group_keeper.FirstGroup.
+
+    `arguments` and `metrics` are the arguments and the metrics address of this `keelfs server`. `ready` is notified once: when
+    every group known at startup is serving or has failed to start, or after _READY_S.
+    """
 
     layout: ClusterLayout
     _server: Server
@@ -53,37 +56,39 @@ class GroupServers:
         self._ready: ReadyPipe | None = ready
         self._keepers: dict[int, GroupKeeper] = {}
         self._ending = threading.Event()
-        self._stops = False
+        self._is_clean_stop = False
 
     @property
     def has_further(self) -> bool:
-        """Whether the node has further groups, or is to create some."""
+        """Whether the node has additional groups, or has been asked to create some."""
         return bool(group_directory.further(self.data) or group_directory.wanted(self.data))
 
     def is_missed(self) -> bool:
-        """Whether a further group that has a leader may lack this node's vote. Only within `beside`."""
-        layout = self._layout()  # a new voter must not seem ready until the next look
-        return any(one not in self._keepers or self._keepers[one].is_missed for one in layout.groups if layout.role(one))
+        """Return whether an additional group with a leader may lack this node's vote. Only valid inside `beside`."""
+        layout = self._layout()  # read it afresh, or a new voter would seem ready until the next poll
+        return any(
+            group not in self._keepers or self._keepers[group].is_missed for group in layout.groups if layout.role(group)
+        )
 
     @contextlib.asynccontextmanager
     async def beside(self, server: Server) -> AsyncIterator[None]:
-        """Keep the groups while the server runs. `close` must follow."""
+        """Keep the other groups running while `server` runs. Call `close` afterwards."""
         self._server, self._loop = server, asyncio.get_running_loop()
         async with BackgroundTasks() as tasks:
             tasks.start(self._watch())
             try:
                 yield
-                self._stops = True
+                self._is_clean_stop = True
             finally:
                 self._ending.set()
-        self._interrupt()  # now, so that all groups hand over their leaderships at the same time
+        self._interrupt()  # signal them now, so that all groups hand over leadership at the same time
 
     def close(self) -> None:
-        """Wait until the other servers have ended, if this is a clean stop. Raises ClientError, OSError."""
-        for keeper in self._keepers.values() if self._stops else ():
+        """Wait until the other servers have exited, if this is a clean stop. Raises ClientError, OSError."""
+        for keeper in self._keepers.values() if self._is_clean_stop else ():
             if keeper.process is not None:
                 while keeper.is_alive():  # it may be starting a server
-                    keeper.join(_LOOK_S)
+                    keeper.join(_POLL_S)
                     self._interrupt()
                 keeper.process.stop()
 
@@ -93,31 +98,35 @@ class GroupServers:
                 keeper.process.interrupt()
 
     async def _watch(self) -> None:
-        # The state lacks the newest groups until the first group has a leader again.
-        known, wanted, told = set(group_directory.further(self.data)), group_directory.wanted(self.data), ""
-        until_s = self._loop.time() + _READY_S
+        # Start with the groups on disk, because the state lacks the newest groups until the first group has a leader again.
+        numbers = set(group_directory.further(self.data))
+        requested_count = group_directory.wanted(self.data)
+        logged_error = ""
+        deadline_s = self._loop.time() + _READY_S
         while True:
             try:
-                known |= {one.number for one in catalog.groups(self._server.store)}
-                if known:
+                numbers |= {record.number for record in catalog.groups(self._server.store)}
+                if numbers:
                     self.layout = self._layout()
-                    for group in sorted(known - self._keepers.keys()):
-                        self._keepers[group] = self._keep(group)
-                is_creating = bool(wanted) and len(self._server.resources.members()) <= 1  # so it will lead
-                if wanted and self._server.leader_state is not None:
-                    await asyncio.to_thread(self._create, wanted)
-                    wanted = 0
+                    for group in sorted(numbers - self._keepers.keys()):
+                        self._keepers[group] = self._start_keeper(group)
+                # A sole member is sure to become the leader, and will then create the groups.
+                is_creating = bool(requested_count) and len(self._server.resources.members()) <= 1
+                if requested_count and self._server.leader_state is not None:
+                    await asyncio.to_thread(self._create, requested_count)
+                    requested_count = 0
             except (ClientError, CorruptState, StoreError, OSError) as error:
                 is_creating = False
-                if told != (told := str(error)):
-                    _log.error("the other Raft groups cannot be started", reason=told)
-            is_starting = is_creating or any(one.is_starting for one in self._keepers.values())
-            if self._ready is not None and (not is_starting or self._loop.time() > until_s):
+                if str(error) != logged_error:
+                    logged_error = str(error)
+                    _log.error("the other Raft groups cannot be started", reason=logged_error)
+            is_starting = is_creating or any(keeper.is_starting for keeper in self._keepers.values())
+            if self._ready is not None and (not is_starting or self._loop.time() > deadline_s):
                 self._ready.tell()
                 self._ready = None
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
-    def _keep(self, group: int) -> GroupKeeper:
+    def _start_keeper(self, group: int) -> GroupKeeper:
         from keelfs.admin.node.group_keeper import GroupKeeper
         from keelfs.admin.node.group_process import GroupProcess, arguments_for
 
@@ -142,7 +151,7 @@ class GroupServers:
         from keelfs.admin.node.group_keeper import ClusterLayout
 
         resources = self._server.resources
-        groups = {one.number: one for one in catalog.sound_groups(resources.store)}
+        groups = {group.number: group for group in catalog.sound_groups(resources.store)}
         is_mirror = mirror.find(resources.store) is not None
         return ClusterLayout(groups, resources.members(), resources.replicator.identity.node_id, is_mirror)
 
@@ -162,5 +171,7 @@ class GroupServers:
 
 def _settings(config: ServerConfig) -> NodeSettings:
     files = (config.tls.ca, config.tls.cert, config.tls.key) if config.tls is not None else ("", "", "")
-    told = (config.advertise_client, config.advertise_admin, config.advertise_peer)
-    return NodeSettings(config.name, config.listen, config.admin, config.peer_listen or "", *told, *files, config.insecure)
+    advertised = (config.advertise_client, config.advertise_admin, config.advertise_peer)
+    return NodeSettings(
+        config.name, config.listen, config.admin, config.peer_listen or "", *advertised, *files, config.insecure
+    )

@@ -1,6 +1,6 @@
-"""Adds and changes the Raft groups of a running cluster, and waits until the nodes have followed (group_keeper.py).
+"""Adds and changes the Raft groups of a running cluster, and waits until the nodes have converged (group_keeper.py).
 
-Every step may be repeated. A wait that ends early changes nothing: the nodes go on by themselves.
+Every step is safe to retry. Interrupting a wait changes nothing, because the nodes continue on their own.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ if TYPE_CHECKING:
     from keelfs.protos import admin_pb2
 
 _POLL_S: Final = 0.2
-_TELL_S: Final = 10.0
+_REPORT_S: Final = 10.0
 _CONNECT_S: Final = 0.3
 
 
 def chosen(client: AdminClient, group: int | None) -> dict[int, AdminClient]:
-    """The clients of one group, or of all. Raises ClientError."""
+    """Return a client for `group`, or for every group if it is None. Raises ClientError."""
     return client.each_group() if group is None else {group: client.of_group(group)}
 
 
 @contextlib.contextmanager
 def named(group: int, all_groups: Collection[int]) -> Iterator[None]:
-    """Let an error name its group, unless the first is the only one."""
+    """Prefix any ClientError with the group's number, unless the first group is the only one."""
     try:
         yield
     except ClientError as error:
@@ -46,12 +46,12 @@ def named(group: int, all_groups: Collection[int]) -> Iterator[None]:
         raise ClientError(f"Raft group {group}: {error}", exit_code=error.exit_code, errno=error.errno) from error
 
 
-def led(client: AdminClient) -> admin_pb2.MembersReply:
+def leader_view(client: AdminClient) -> admin_pb2.MembersReply:
     """The members of the client's group as its leader sees them. Raises ClientError."""
     reply = client.members(at_leader=True)
     if reply.leader != reply.name and (leader := joining.find(reply, reply.leader)) is not None:
-        with contextlib.closing(client.elsewhere([leader.admin], hurried=True)) as there:
-            reply = there.members()
+        with contextlib.closing(client.elsewhere([leader.admin], hurried=True)) as leader_client:
+            reply = leader_client.members()
     if reply.leader != reply.name:
         raise ClientError("it has no leader", exit_code=ExitCode.UNAVAILABLE)
     return reply
@@ -59,79 +59,85 @@ def led(client: AdminClient) -> admin_pb2.MembersReply:
 
 def record(client: AdminClient, group: int) -> admin_pb2.RaftGroup:
     """The catalog's record of a Raft group. Raises ClientError if there is none."""
-    found = next((one for one in client.groups(at_leader=True) if one.number == group), None)
-    if found is None:
-        why = "this cluster has one Raft group" if group == FIRST else f"there is no Raft group {group}"
-        raise ClientError(f"{why}; see `keelfs cluster group list`", exit_code=ExitCode.USAGE)
-    return found
+    entry = next((candidate for candidate in client.groups(at_leader=True) if candidate.number == group), None)
+    if entry is None:
+        reason = "this cluster has one Raft group" if group == FIRST else f"there is no Raft group {group}"
+        raise ClientError(f"{reason}; see `keelfs cluster group list`", exit_code=ExitCode.USAGE)
+    return entry
 
 
 def add_up_to(client: AdminClient, count: int) -> None:
     """Add groups on all nodes until there are `count`. Raises ClientError."""
     for number in range(max(len(client.groups(at_leader=True)), FIRST) + 1, count + 1):
-        client.set_group(number)  # by its number, so that two callers add no more than one
+        client.set_group(number)  # an explicit number keeps concurrent callers from adding too many groups
 
 
-def add(client: AdminClient, nodes: Sequence[str], tell: Callable[[str], None]) -> int:
-    """Put a drained, empty group back to use, or else add one. Returns its number. Raises ClientError."""
-    known = client.groups(at_leader=True)
-    for one in known:
-        if one.draining and not one.volumes and (one.number != FIRST or not nodes):
-            return client.set_group(one.number, nodes=nodes).number
-    number = max(len(known), FIRST) + 1
-    for member in led(client).members:
+def add(client: AdminClient, nodes: Sequence[str], notify: Callable[[str], None]) -> int:
+    """Reuse a drained, empty group or else add a new one, and return its number. Raises ClientError."""
+    groups = client.groups(at_leader=True)
+    for group in groups:
+        if group.draining and not group.volumes and (group.number != FIRST or not nodes):
+            return client.set_group(group.number, nodes=nodes).number
+    number = max(len(groups), FIRST) + 1
+    for member in leader_view(client).members:
         if member.name in nodes and not member.reachable:  # if the founder never came back, the group would never start
             raise ClientError(f"node {member.name} is not connected; start it before you give it a new Raft group")
-        for address in (member.client, member.admin, member.peer) if member.name in (nodes or [member.name]) else ():
-            if address and _listens(there := shifted(address, FIRST, number)):
-                tell(f"warning: Raft group {number} needs {there}, but another program listens there; free that port")
+        if nodes and member.name not in nodes:
+            continue
+        for address in (member.client, member.admin, member.peer):
+            if address and _listens(needed := shifted(address, FIRST, number)):
+                notify(f"warning: Raft group {number} needs {needed}, but another program listens there; free that port")
     return client.set_group(nodes=nodes).number
 
 
 def _listens(address: str) -> bool:
     try:
-        at = parse_address(address)
-        socket.create_connection((at.host, at.port), _CONNECT_S).close()
+        parsed = parse_address(address)
+        socket.create_connection((parsed.host, parsed.port), _CONNECT_S).close()
     except (OSError, ClientError):
         return False
     return True
 
 
 def await_nodes(
-    client: AdminClient, timeout_s: float, tell: Callable[[str], None], *, group: int | None = None, node: str = ""
+    client: AdminClient, timeout_s: float, notify: Callable[[str], None], *, group: int | None = None, node: str = ""
 ) -> None:
-    """Wait until one further group, or each, serves and has the members that it should. `node`: wait only for this member.
-    Nodes that are down are not waited for. Raises ClientError, with exit code PARTIAL after `timeout_s` without progress."""
+    """Wait until `group`, or every additional group, is serving and has its desired members.
+
+    With `node`, wait only for that member. Nodes that are down are ignored. Raises ClientError, with exit code PARTIAL after
+    `timeout_s` without progress.
+    """
     if not client.groups(at_leader=True):
         return
     is_mirror = client.mirror_status().is_mirror
     seen: set[str] = set()
-    until_s = told_s = time.monotonic()
-    while waits := _waits(client, group, node, is_mirror=is_mirror):
-        if waits not in seen:
-            seen.add(waits)
-            until_s = time.monotonic() + timeout_s
-        if time.monotonic() > until_s:
-            why = f"no progress within {timeout_s:g} s: {waits}. The nodes keep trying, and their logs say why"
-            raise ClientError(why, exit_code=ExitCode.PARTIAL)
-        if time.monotonic() > told_s + _TELL_S:
-            told_s = time.monotonic()
-            tell(f"waiting: {waits}")
+    deadline_s = reported_s = time.monotonic()
+    while obstacle := _first_obstacle(client, group, node, is_mirror=is_mirror):
+        if obstacle not in seen:
+            seen.add(obstacle)
+            deadline_s = time.monotonic() + timeout_s
+        if time.monotonic() > deadline_s:
+            message = f"no progress within {timeout_s:g} s: {obstacle}. The nodes keep trying, and their logs say why"
+            raise ClientError(message, exit_code=ExitCode.PARTIAL)
+        if time.monotonic() > reported_s + _REPORT_S:
+            reported_s = time.monotonic()
+            notify(f"waiting: {obstacle}")
         time.sleep(_POLL_S)
 
 
-def _waits(client: AdminClient, group: int | None, node: str, *, is_mirror: bool) -> str:
-    """What the first incomplete group lacks; "" if none lacks anything."""
+def _first_obstacle(client: AdminClient, group: int | None, node: str, *, is_mirror: bool) -> str:
+    """Describe what the first incomplete group is waiting for, or return "" if all groups are complete."""
     number = FIRST
     try:
-        first, clients = led(client), client.each_group()
-        for one in client.groups(at_leader=True)[1:]:
-            is_elsewhere = node and one.nodes and node not in one.nodes and not is_mirror
-            if group in (None, number := one.number) and not is_elsewhere:
-                if number not in clients or not (one.answers or is_mirror):
+        first, clients = leader_view(client), client.each_group()
+        for entry in client.groups(at_leader=True)[1:]:
+            is_elsewhere = node and entry.nodes and node not in entry.nodes and not is_mirror
+            number = entry.number
+            if group in (None, number) and not is_elsewhere:
+                if number not in clients or not (entry.answers or is_mirror):
                     return f"Raft group {number} does not answer"
-                if lack := _lack(() if is_mirror else one.nodes, first, led(clients[number]), node):
-                    return f"Raft group {number}: {lack}"
+                if gap := _membership_gap(() if is_mirror else entry.nodes, first, leader_view(clients[number]), node):
+                    return f"Raft group {number}: {gap}"
     except ClientError as error:
         if error.exit_code == ExitCode.DENIED:
             raise
@@ -139,34 +145,34 @@ def _waits(client: AdminClient, group: int | None, node: str, *, is_mirror: bool
     return ""
 
 
-def _lack(nodes: Sequence[str], first: admin_pb2.MembersReply, own: admin_pb2.MembersReply, node: str) -> str:
-    roles = {one.name: one.voter for one in first.members}
-    awaited = {one.name for one in first.members if one.reachable and node in ("", one.name)}
+def _membership_gap(nodes: Sequence[str], first: admin_pb2.MembersReply, group_view: admin_pb2.MembersReply, node: str) -> str:
+    roles = {peer.name: peer.voter for peer in first.members}
+    awaited = {peer.name for peer in first.members if peer.reachable and node in ("", peer.name)}
     for name, votes in group_rules.wanted(nodes, roles).items():
-        member = joining.find(own, name)
+        member = joining.find(group_view, name)
         if name in awaited and (member is None or not member.reachable):
             return f"node {name} has not joined"
         if name in awaited and member is not None and member.voter < votes:
             return joining.image_text(name, member.image) if member.HasField("image") else f"node {name} has no vote yet"
-    leaving = "" if node else group_rules.surplus(nodes, roles, own)
+    leaving = "" if node else group_rules.surplus(nodes, roles, group_view)
     return leaving and f"node {leaving} has not left"
 
 
 def with_member(client: AdminClient, name: str) -> dict[int, AdminClient]:
-    """The further groups that have this member, or that do not answer. Raises ClientError."""
-    found = {number: one for number, one in client.each_group().items() if number != FIRST}
-    for number, one in list(found.items()):
+    """Return clients for the additional groups that have this member, or that do not respond. Raises ClientError."""
+    clients = {number: group_client for number, group_client in client.each_group().items() if number != FIRST}
+    for number, group_client in list(clients.items()):
         with contextlib.suppress(ClientError):
-            if joining.find(led(one), name) is None:
-                del found[number]
-    return found
+            if joining.find(leader_view(group_client), name) is None:
+                del clients[number]
+    return clients
 
 
 def require_not_last(clients: Mapping[int, AdminClient], name: str) -> None:
     """Check that none of these groups has the node as its only voter. Raises ClientError."""
     for number, client in clients.items():
         try:
-            voters = [one.name for one in client.members().members if one.voter]
+            voters = [member.name for member in client.members().members if member.voter]
         except ClientError:
             voters = [name]
         if voters == [name]:
@@ -178,7 +184,7 @@ def require_not_last(clients: Mapping[int, AdminClient], name: str) -> None:
 
 
 def remove_node(clients: Mapping[int, AdminClient], name: str, *, force: bool) -> None:
-    """Remove a node that has left the first group from these too. Raises ClientError."""
+    """Remove a node from these groups after it has left the first group. Raises ClientError."""
     failures = []
     for number, client in clients.items():
         try:
@@ -186,78 +192,83 @@ def remove_node(clients: Mapping[int, AdminClient], name: str, *, force: bool) -
         except ClientError as error:
             failures.append(f"Raft group {number}: {error}")
     if failures:
-        why = f"node {name} has left the cluster, but not all Raft groups; repeat the command when they work"
-        raise ClientError("\n".join([why, *failures]), exit_code=ExitCode.PARTIAL)
+        summary = f"node {name} has left the cluster, but not all Raft groups; repeat the command when they are up"
+        raise ClientError("\n".join([summary, *failures]), exit_code=ExitCode.PARTIAL)
 
 
 def _remove(client: AdminClient, name: str, *, force: bool) -> None:
     """Remove a member, retrying while the group is busy. Its leader may be removing the same node."""
-    until_s = time.monotonic() + _TELL_S
+    deadline_s = time.monotonic() + _REPORT_S
     while True:
         try:
             client.remove_member(name, force=force)
             return
         except ClientError as error:
-            if joining.find(led(client), name) is None:
+            if joining.find(leader_view(client), name) is None:
                 return
-            if error.errno != errno.EBUSY or time.monotonic() > until_s:
+            if error.errno != errno.EBUSY or time.monotonic() > deadline_s:
                 raise
         time.sleep(_POLL_S)
 
 
 def half_moves(client: AdminClient) -> Iterator[str]:
-    """Signs that the groups disagree about a move, as those of a mirror may. Groups that do not answer are left out."""
+    """Yield evidence that the groups disagree about a move, as a mirror's groups may. Unresponsive groups are skipped."""
     owners: dict[int, int] = {}
     clients = client.each_group()
-    for one in client.groups(at_leader=True):
+    for group in client.groups(at_leader=True):
         try:
-            volumes = clients[one.number].own_volumes()
+            volumes = clients[group.number].own_volumes()
         except ClientError:
             continue
-        if len(volumes) < one.volumes:
-            yield f"the catalog lists {one.volumes} volumes in Raft group {one.number}, which has only {len(volumes)}"
+        if len(volumes) < group.volumes:
+            yield f"the catalog lists {group.volumes} volumes in Raft group {group.number}, which has only {len(volumes)}"
         for volume in volumes:
-            if (other := owners.setdefault(volume.id, one.number)) != one.number:
-                yield f"volume {volume.name} is in the Raft groups {other} and {one.number}"
+            if (other := owners.setdefault(volume.id, group.number)) != group.number:
+                yield f"volume {volume.name} is in the Raft groups {other} and {group.number}"
 
 
-def drain(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
-    """Give the group no new volumes, and move its volumes to the least loaded others. Raises ClientError. A failure undoes the
-    mark, because no command clears it while the group has volumes."""
+def drain(client: AdminClient, group: int, notify: Callable[[str], None]) -> None:
+    """Mark a group as draining, and move its volumes to the least loaded other groups.
+
+    On failure the mark is undone, because no command clears it while the group has volumes. Raises ClientError.
+    """
     if (before := record(client, group)).damaged:
         raise ClientError(f"the record of Raft group {group} is damaged; first run `keelfs cluster group set {group} --nodes`")
-    if all(one.draining or one.number == group for one in client.groups(at_leader=True)):
+    if all(other.draining or other.number == group for other in client.groups(at_leader=True)):
         raise ClientError("no other Raft group takes volumes; add one with `keelfs cluster group add`")
     client.set_group(group, nodes=before.nodes, draining=True)
     try:
-        _move_all(client, group, tell)
+        _move_all(client, group, notify)
     except ClientError as error:
         state = "still gets no new volumes"
         with contextlib.suppress(ClientError):
             if not before.draining:
                 client.set_group(group, nodes=record(client, group).nodes)
                 state = "gets new volumes again"
-        why = f"Raft group {group} is not drained, and {state}; remove the cause, and repeat the command"
-        raise ClientError(f"{why}\n{error}", exit_code=error.exit_code) from error
+        summary = f"Raft group {group} is not drained, and {state}; remove the cause, and repeat the command"
+        raise ClientError(f"{summary}\n{error}", exit_code=error.exit_code) from error
 
 
-def _move_all(client: AdminClient, group: int, tell: Callable[[str], None]) -> None:
+def _move_all(client: AdminClient, group: int, notify: Callable[[str], None]) -> None:
     from keelfs.metaserver.groups.original import burden  # imports much of the server
 
-    source, failures = client.of_group(group), []
-    for name in source.own_list().unlisted:  # the mark does not stop a volume that is paused on its way here
-        relocation.await_arrival(client, name, group, tell)
+    source = client.of_group(group)
+    failures = []
+    # Draining does not stop a volume that is already paused for a move to this group.
+    for name in source.own_list().unlisted:
+        relocation.await_arrival(client, name, group, notify)
     for volume in source.own_volumes():
         try:
-            takers = [one for one in client.groups(at_leader=True) if one.answers and not one.draining]
-            if not takers:
+            candidates = [other for other in client.groups(at_leader=True) if other.answers and not other.draining]
+            if not candidates:
                 raise ClientError("no other Raft group answers")
             status = client.move_status(volume.name)
             if status.group == group:
-                target = relocation.destination(status) or min(takers, key=burden).number  # it may be leaving already
-                tell(f"moving volume {volume.name} to Raft group {target}")
-                relocation.move(client, volume.name, target, tell)
+                # If the volume is already moving, keep its destination.
+                target = relocation.destination(status) or min(candidates, key=burden).number
+                notify(f"moving volume {volume.name} to Raft group {target}")
+                relocation.move(client, volume.name, target, notify)
         except ClientError as error:
             failures.append(f"volume {volume.name}: {error}")
-    if left := sum(not one.outdated for one in source.own_volumes()):
-        raise ClientError("\n".join([f"volumes left: {left}", *failures]), exit_code=ExitCode.PARTIAL)
+    if remaining := sum(not volume.outdated for volume in source.own_volumes()):
+        raise ClientError("\n".join([f"volumes left: {remaining}", *failures]), exit_code=ExitCode.PARTIAL)

@@ -1,13 +1,13 @@
-"""Judges the health of a cluster. `judge` is pure, and the commands, the dashboard, the metrics and the alerts show its result.
+"""Evaluates the health of a cluster. `judge` is pure; the commands, dashboard, metrics and alerts all show its result.
 
 Rules (docs/reference/health.md lists every finding):
 - A node is judged by recent evidence: whether its disk syncs, and whether it has applied what was committed a while ago.
-- What cannot be seen is unknown. A node counts as failed only if another node misses it too.
-- The faults of learners are warnings. One that has caught up should be promoted, unless there are three or five voters: then
-  it is there to serve mounts.
-- The faults of single clients are warnings too: a tenant must not be able to hold up an upgrade.
+- Anything that cannot be observed is unknown. A node counts as failed only if another node cannot reach it either.
+- The faults of learners are warnings. A learner that has caught up should be promoted, unless there are three or five voters:
+  then it is there to serve mounts.
+- The faults of individual clients are warnings too: a tenant must not be able to hold up an upgrade.
 - Each Raft group is judged by itself, and the cluster has the health of the worst one.
-- A mirror that follows one Raft group and not another is a problem of the other.
+- If a mirror follows only some Raft groups, each group that it does not follow has a problem.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ _STORE_ERRORS_SHARE: Final = 0.05
 _BAD_PACKETS_MIN: Final = 5
 _BAD_PACKETS_SHARE: Final = 0.02
 _LEADER_SILENT_MAX_S: Final = 2.0  # the longest election timeout
-#: Every Raft group on a machine meets these, each in its own words.
-_OF_MACHINE: Final = (
+#: These problems affect every Raft group on a machine. They are merged even if their texts differ.
+_MACHINE_WIDE: Final = (
     ProblemKind.NODE_SILENT,
     ProblemKind.NODE_UNSEEN,
     ProblemKind.NODE_MOVED,
@@ -53,7 +53,7 @@ class HealthVerdict(NamedTuple):
     level: Level
     problems: tuple[Problem, ...]  # the worst first
     warnings: tuple[Problem, ...]  # they do not change the level
-    working: int  # voters that are connected, keep up, and have a disk that answers
+    working: int  # voters that are connected, caught up, and have a working disk
     may_lose: int  # voters that may fail from now on without stopping the cluster
 
     @property
@@ -74,22 +74,22 @@ class HealthVerdict(NamedTuple):
 
 
 def is_outage(problem: Problem) -> bool:
-    """Whether the problem stops a Raft group, or may do so unseen."""
+    """Whether the problem stops a Raft group, or leaves it unknown whether the group is running."""
     return problem.level is Level.DOWN or problem.kind is ProblemKind.NO_ANSWER
 
 
 def judge(view: ClusterView) -> HealthVerdict:
     """Judge the nodes, stores, backups and mirrors of all Raft groups in the view."""
-    by_group = [(group.group, list(_of_group(group))) for group in view.groups]
-    findings = _joined([*by_group, *_of_mirrors(view.groups)]) if view.others else by_group[0][1]
+    by_group = [(group.group, list(_group_findings(group))) for group in view.groups]
+    findings = _merge_groups([*by_group, *_mirror_findings(view.groups)]) if view.others else by_group[0][1]
     problems = [finding for finding in findings if finding.level is not Level.OK]
     problems.sort(key=lambda problem: (not is_outage(problem), -list(Level).index(problem.level)))
     return HealthVerdict(
         level=problems[0].level if problems else Level.OK,
         problems=tuple(problems),
         warnings=tuple(finding for finding in findings if finding.level is Level.OK),
-        working=_working(view),
-        may_lose=max(min(_working(group) - group.quorum for group in view.groups), 0),
+        working=_healthy_voters(view),
+        may_lose=max(min(_healthy_voters(group) - group.quorum for group in view.groups), 0),
     )
 
 
@@ -98,17 +98,19 @@ def summary(view: ClusterView) -> str:
     return f"{sum(judge(group).serves for group in view.groups)} of {len(view.groups)} Raft groups work"
 
 
-def _of_group(view: ClusterView) -> Iterator[Problem]:
+def _group_findings(view: ClusterView) -> Iterator[Problem]:
     if not view.nodes:
-        yield _silence(view)
+        yield _no_answer_problem(view)
         return
-    yield from _of_quorum(view)
-    yield from [_has_moved(node, view) for node in view.nodes if node.name in view.moved]
+    yield from _quorum_findings(view)
+    yield from [_moved_problem(node, view) for node in view.nodes if node.name in view.moved]
     for node in view.nodes:
-        yield from _of_node(node, view) if node.voter else _as_warnings(_of_node(node, view))
-    yield from _of_volumes(view)
+        yield from _node_findings(node, view) if node.voter else _as_warnings(_node_findings(node, view))
+    yield from _volume_findings(view)
     if len(view.voters) < 3 or not len(view.voters) % 2:
-        yield from [_without_vote(node.name) for node in view.nodes if not node.voter and node.answers and _works(node, view)]
+        yield from [
+            _without_vote(node.name) for node in view.nodes if not node.voter and node.answers and _is_healthy(node, view)
+        ]
     statuses = list(view.statuses.values())
     yield from certificate_use.urgent(statuses)
     yield from clocks.wrong(view.clocks_ahead_s)
@@ -118,9 +120,9 @@ def _of_group(view: ClusterView) -> Iterator[Problem]:
         advice = "check that the first Raft group has a leader, and that the other nodes reach its admin port"
         yield Problem(ProblemKind.CATALOG_BEHIND, "", text, advice)
     leader = view.status_of(view.leader)
-    yield from _of_stores(leader.evidence.stores)
-    yield from _of_links(view)
-    for text in leader.policies_failing:  # warnings, because a tenant can make its own fail
+    yield from _store_findings(leader.evidence.stores)
+    yield from _link_findings(view)
+    for text in leader.policies_failing:  # only warnings, because a tenant can make its own policies fail
         yield Problem(ProblemKind.POLICY_FAILING, "", text, "see the details with `keelfs policy list`", Level.OK)
     for text in leader.schedules_overdue:
         yield Problem(ProblemKind.SCHEDULE_OVERDUE, "", text, "the leader keeps trying", Level.OK)
@@ -135,7 +137,8 @@ def _of_group(view: ClusterView) -> Iterator[Problem]:
         yield Problem(ProblemKind.TWO_OWNERS, "", text, advice)
     yield from mirror_health.at_mirror(leader.evidence.mirror)
     yield from _as_warnings(map(protection.held_deletions, leader.deletions_held))
-    yield from [_of_mount(hint) for hint in leader.evidence.mounts if hint.cause in list(ProblemKind)]  # not of a later release
+    # Skip unknown causes, which come from a later release.
+    yield from [_mount_finding(hint) for hint in leader.evidence.mounts if hint.cause in list(ProblemKind)]
 
 
 def _as_warnings(problems: Iterable[Problem]) -> list[Problem]:
@@ -145,18 +148,23 @@ def _as_warnings(problems: Iterable[Problem]) -> list[Problem]:
 # --- several Raft groups ---
 
 
-def _of_mirrors(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[Problem]]]:
-    """Yield each group with the mirrors that lack it: they have never reported to it, or now report only to others."""
+def _mirror_findings(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[Problem]]]:
+    """Yield each group's number with a problem for every mirror that does not follow it.
+
+    Such a mirror has never reported to the group, or now reports only to other groups.
+    """
 
     def reporting(view: ClusterView) -> set[str]:
-        return {one.site for one in view.mirrors if not one.announced and one.silent_ms <= mirror_health.SILENT_MAX_MS}
+        return {
+            mirror.site for mirror in view.mirrors if not mirror.announced and mirror.silent_ms <= mirror_health.SILENT_MAX_MS
+        }
 
-    led = [view for view in groups if view.leader]
-    sites = {one.site: one for view in reversed(led) for one in view.mirrors if not one.announced}
-    alive = {site for view in led for site in reporting(view)}
-    for view in led:
-        following = reporting(view) | ({one.site for one in view.mirrors if not one.announced} - alive)
-        yield view.group, [_lacks_group(one) for site, one in sorted(sites.items()) if site not in following]
+    with_leader = [view for view in groups if view.leader]
+    sites = {mirror.site: mirror for view in reversed(with_leader) for mirror in view.mirrors if not mirror.announced}
+    alive = {site for view in with_leader for site in reporting(view)}
+    for view in with_leader:
+        following = reporting(view) | ({mirror.site for mirror in view.mirrors if not mirror.announced} - alive)
+        yield view.group, [_lacks_group(mirror) for site, mirror in sorted(sites.items()) if site not in following]
 
 
 def _lacks_group(mirror: changelog_pb2.KnownMirror) -> Problem:
@@ -168,46 +176,53 @@ def _lacks_group(mirror: changelog_pb2.KnownMirror) -> Problem:
     return Problem(ProblemKind.MIRROR_LACKS_GROUP, mirror.site, text, advice)
 
 
-def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem, ...]:
-    """Each problem once, with the groups that have it."""
-    found: dict[object, tuple[Problem, list[int]]] = {}
+def _merge_groups(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem, ...]:
+    """Merge equal problems of different groups, and prefix each with the groups that have it."""
+    merged: dict[object, tuple[Problem, list[int]]] = {}
     for number, problems in by_group:
-        for one in problems:
-            found.setdefault((one.kind, one.subject, one.level) if one.kind in _OF_MACHINE else one, (one, []))[1].append(
-                number
-            )
-    return tuple([replace(one, text=f"{all_groups.in_words(sorted(numbers))}: {one.text}") for one, numbers in found.values()])
+        for problem in problems:
+            key = (problem.kind, problem.subject, problem.level) if problem.kind in _MACHINE_WIDE else problem
+            merged.setdefault(key, (problem, []))[1].append(number)
+    return tuple(
+        [
+            replace(problem, text=f"{all_groups.in_words(sorted(numbers))}: {problem.text}")
+            for problem, numbers in merged.values()
+        ]
+    )
 
 
 # --- the majority ---
 
 
-def _silence(view: ClusterView) -> Problem:
-    where = f"at {', '.join(view.silent_at)}" if view.silent_at else "that is known without the first group"
+def _no_answer_problem(view: ClusterView) -> Problem:
+    where = f"at {', '.join(view.silent_at)}" if view.silent_at else "at an address that is known without the first group"
     advice = (
-        "start its nodes. If they run, their logs say why this group does not" if view.group > FIRST else _start("the nodes")
+        "start its nodes. If they run, their logs say why this group does not"
+        if view.group > FIRST
+        else _start_advice("the nodes")
     )
     return Problem(ProblemKind.NO_ANSWER, "", f"no node answers {where}", advice, Level.UNKNOWN)
 
 
 def _unseen_leader(view: ClusterView) -> str:
-    """The leader that does not answer here, although another node hears from it; empty if there is none."""
+    """Return the name of a leader that is unreachable from here although another node hears from it, or ""."""
     current = [status for status in view.statuses.values() if status.term == view.term]
     heard = {status.leader for status in current if status.evidence.leader_silent_s <= _LEADER_SILENT_MAX_S}
     return next((node.name for node in view.nodes if node.name in heard and not node.answers), "")
 
 
-def _of_quorum(view: ClusterView) -> Iterator[Problem]:
+def _quorum_findings(view: ClusterView) -> Iterator[Problem]:
     silent = [node.name for node in view.voters if not node.answers]
-    voters, needed = len(view.voters), f"and {view.quorum} are needed"
+    voters = len(view.voters)
+    needed = f"and {view.quorum} are needed"
     advice = (
-        _start(" and ".join(silent))
+        _start_advice(" and ".join(silent))
         if silent
         else "wait a few seconds for an election, then check the network between the nodes"
     )
     if view.moved:
-        advice = _reconnect(view)
-    hanging = [node.name for node in view.voters if node.reachable and _hangs(node, view)]
+        advice = _reconnect_advice(view)
+    hanging = [node.name for node in view.voters if node.reachable and _disk_hangs(node, view)]
     if not view.leader and (leader := _unseen_leader(view)):
         text = f"the leader {leader} does not answer here, but other nodes hear from it"
         yield Problem(ProblemKind.NO_ANSWER, leader, text, "ask again from one of the nodes", Level.UNKNOWN)
@@ -217,24 +232,24 @@ def _of_quorum(view: ClusterView) -> Iterator[Problem]:
     elif view.together < view.quorum:
         text = f"the leader {view.leader} reaches {view.together} of {voters} voters, {needed}"
         yield Problem(ProblemKind.NO_MAJORITY, "", text, advice, Level.DOWN)
-    elif (writing := view.together - len(hanging)) < view.quorum:
-        text = f"{writing} of {voters} voters can write their log, {needed}"
+    elif (writable := view.together - len(hanging)) < view.quorum:
+        text = f"{writable} of {voters} voters can write their log, {needed}"
         yield Problem(ProblemKind.NO_MAJORITY, "", text, f"check the disk of {' and '.join(hanging)}", Level.DOWN)
 
 
-def _has_moved(node: NodeView, view: ClusterView) -> Problem:
+def _moved_problem(node: NodeView, view: ClusterView) -> Problem:
     text = f"{node.name} is at {node.client} now, and the cluster knows it at another address"
-    return Problem(ProblemKind.NODE_MOVED, node.name, text, _reconnect(view))
+    return Problem(ProblemKind.NODE_MOVED, node.name, text, _reconnect_advice(view))
 
 
-def _reconnect(view: ClusterView) -> str:
+def _reconnect_advice(view: ClusterView) -> str:
     if view.group > FIRST:
-        return "this Raft group finds its nodes by itself once the first group has"
+        return "this Raft group finds its nodes by itself once the first group has reconnected"
     nodes = ",".join(node.client if node.answers else f"ADDRESS-OF-{node.name}" for node in view.nodes)
     return f"run `keelfs cluster reconnect {nodes}`"
 
 
-def _start(names: str) -> str:
+def _start_advice(names: str) -> str:
     check = "check the machine, its disk and the network"
     return f"start {names} with `keelfs server --data DIR`, or {check}. Replace a node whose disk is lost"
 
@@ -242,37 +257,38 @@ def _start(names: str) -> str:
 # --- nodes ---
 
 
-def _hangs(node: NodeView, view: ClusterView) -> bool:
+def _disk_hangs(node: NodeView, view: ClusterView) -> bool:
     return view.status_of(node.name).evidence.sync_pending_s > SYNC_HANGS_S
 
 
 def _is_behind(node: NodeView, view: ClusterView) -> bool:
-    """Whether the node lacks an entry that is no longer new. For a silent node, only the leader can tell."""
+    """Whether the node lacks an entry that it should have by now. For an unresponsive node, use the leader's view."""
     leader = view.status_of(view.leader)
     index = node.index_applied if node.answers else leader.index_last - (node.lag or 0)
     return max(index, 0) < leader.evidence.index_due
 
 
-def _works(node: NodeView, view: ClusterView) -> bool:
-    is_broken = _hangs(node, view) or view.status_of(node.name).evidence.disk_error
+def _is_healthy(node: NodeView, view: ClusterView) -> bool:
+    is_broken = _disk_hangs(node, view) or view.status_of(node.name).evidence.disk_error
     return node.reachable and not is_broken and not _is_behind(node, view)
 
 
-def _working(view: ClusterView) -> int:
-    return sum(_works(node, view) for node in view.voters)
+def _healthy_voters(view: ClusterView) -> int:
+    return sum(_is_healthy(node, view) for node in view.voters)
 
 
-def _of_node(node: NodeView, view: ClusterView) -> Iterator[Problem]:
-    name, leader, evidence = node.name, view.leader, view.status_of(node.name).evidence
-    if not node.answers:  # that it is also disconnected and behind follows from this
+def _node_findings(node: NodeView, view: ClusterView) -> Iterator[Problem]:
+    name, leader = node.name, view.leader
+    evidence = view.status_of(name).evidence
+    if not node.answers:  # do not also report it as disconnected and behind
         text = f"{name} does not answer at {node.admin}"
-        if _works(node, view) or _unseen_leader(view):
-            advice = f"the cluster does not miss it so far. Check {name}, and the network from here to that port"
+        if _is_healthy(node, view) or _unseen_leader(view):
+            advice = f"the cluster seems unaffected so far. Check {name}, and the network from here to that port"
             yield Problem(ProblemKind.NODE_UNSEEN, name, text, advice, Level.UNKNOWN)
         else:
-            yield Problem(ProblemKind.NODE_SILENT, name, text, _start(name))
+            yield Problem(ProblemKind.NODE_SILENT, name, text, _start_advice(name))
         return
-    yield from _of_disk(name, evidence)
+    yield from _disk_findings(name, evidence)
     if node.node_id and node.node_id != node.incarnation:
         advice = "remove it, and add it again with an empty directory"
         yield Problem(ProblemKind.NODE_WRONG_DATA, name, f"{name} at {node.admin} does not have this member's data", advice)
@@ -286,12 +302,13 @@ def _of_node(node: NodeView, view: ClusterView) -> Iterator[Problem]:
     if node.read_only:
         advice = f"check the free disk space and the log of {name}"
         if node.read_only_reason.startswith(REPLACED):
-            advice = "mount that one. `keelfs mirror demote` turns this cluster into its mirror"
+            advice = "mount the new cluster instead. `keelfs mirror demote` turns this cluster into its mirror"
         yield Problem(ProblemKind.NODE_READ_ONLY, name, f"{name} is read-only: {node.read_only_reason}", advice)
 
 
-def _of_disk(name: str, evidence: admin_pb2.Evidence) -> Iterator[Problem]:
-    disk, advice = f"the disk of {name}", "check the disk, its load and the kernel's log there, or replace the node"
+def _disk_findings(name: str, evidence: admin_pb2.Evidence) -> Iterator[Problem]:
+    disk = f"the disk of {name}"
+    advice = "check the disk, its load and the kernel's log there, or replace the node"
     if evidence.sync_pending_s > SYNC_HANGS_S:
         text = f"{disk} hangs: a write has been waiting for {age_text(round(evidence.sync_pending_s))}"
         yield Problem(ProblemKind.DISK_FAILING, name, text, advice)
@@ -303,12 +320,12 @@ def _of_disk(name: str, evidence: admin_pb2.Evidence) -> Iterator[Problem]:
         yield Problem(ProblemKind.DISK_SLOW, name, f"{disk} is slow: a write takes {duration_text(evidence.sync_s)}", advice)
     if evidence.changelog_cut_at:
         text = f"{name} has removed its changelog up to index {evidence.changelog_cut_at} for lack of space"
-        advice = "enlarge its disk. Mirrors and other readers that had not come so far may have to start over"
+        advice = "enlarge its disk. Mirrors and other readers that had not read that far may have to start over"
         yield Problem(ProblemKind.CHANGELOG_CUT, name, text, advice, Level.OK)
 
 
-def _of_links(view: ClusterView) -> Iterator[Problem]:
-    """Warn of a poor network between the leader and a voter. TCP makes up for it, but changes take longer."""
+def _link_findings(view: ClusterView) -> Iterator[Problem]:
+    """Warn of a poor network between the leader and a voter. TCP compensates, but changes take longer."""
     links = view.status_of(view.leader).evidence.links
     for name in [node.name for node in view.voters if node.name in links]:
         link = links[name]
@@ -330,7 +347,7 @@ def _without_vote(name: str) -> Problem:
 # --- volumes, stores and clients ---
 
 
-def _of_volumes(view: ClusterView) -> Iterator[Problem]:
+def _volume_findings(view: ClusterView) -> Iterator[Problem]:
     for name in view.damaged:
         yield Problem(
             ProblemKind.VOLUME_DAMAGED,
@@ -338,15 +355,17 @@ def _of_volumes(view: ClusterView) -> Iterator[Problem]:
             f"volume {name!r} is damaged and read-only",
             "repair it with `keelfs fsck --repair`",
         )
-    for why in view.stores_lost:  # the server's own sentence, which names the volume and the remedy
-        yield Problem(ProblemKind.STORE_LOST, "", why, "first find out whether the other cluster still runs")
+    for text in view.stores_lost:  # the server's own sentence, which names the volume and the remedy
+        yield Problem(ProblemKind.STORE_LOST, "", text, "first find out whether the other cluster still runs")
 
 
-def _of_stores(stores: Iterable[admin_pb2.StoreEvidence]) -> Iterator[Problem]:
-    """Judge stores. Only the leader's own probes change the level, because a mount can report whatever it likes."""
-    check, inaccessible = "check the store, its free space, its credentials and the network to it", []
+def _store_findings(stores: Iterable[admin_pb2.StoreEvidence]) -> Iterator[Problem]:
+    """Judge stores. Only the leader's own probes change the level, because a mount can report any value."""
+    check = "check the store, its free space, its credentials and the network to it"
+    inaccessible = []
     for store in stores:
-        name, is_failing = f"the store of volume {store.volume}", store.failing_s > STORE_FAILING_S
+        name = f"the store of volume {store.volume}"
+        is_failing = store.failing_s > STORE_FAILING_S
         if is_failing and store.worked_before:
             advice = protection.FREE_SPACE if store.is_full else check
             yield Problem(ProblemKind.STORE_FAILING, store.volume, f"{name} fails: {store.error}", advice)
@@ -360,21 +379,22 @@ def _of_stores(stores: Iterable[admin_pb2.StoreEvidence]) -> Iterator[Problem]:
             text = f"mounts report that {store.mount_errors} of their last {store.mount_requests} requests to {name} failed"
             advice = protection.FREE_SPACE if store.is_full else f"{check}. `keelfs top --sort errors` shows the mounts"
             yield Problem(ProblemKind.STORE_FAILING, store.volume, text, advice, Level.OK)
-    if inaccessible:  # servers need no access to a volume's store
-        store, others = inaccessible[0], " and of others" * (len(inaccessible) > 1)
+    if inaccessible:  # only a warning, because servers do not need access to a volume's store
+        store = inaccessible[0]
+        others = " and of others" if len(inaccessible) > 1 else ""
         text = f"the leader cannot check the store of volume {store.volume}{others}: {store.error}"
         yield Problem(ProblemKind.STORE_UNCHECKED, store.volume, text, "run `keelfs doctor` on a mount's machine", Level.OK)
 
 
-def _of_mount(hint: activity_pb2.Hint) -> Problem:
+def _mount_finding(hint: activity_pb2.Hint) -> Problem:
     text, advice = (sentence[:1].lower() + sentence[1:].removesuffix(".") for sentence in (hint.text, hint.advice))
     return Problem(ProblemKind(hint.cause), f"session {hint.session}", text, advice, Level.OK)
 
 
 def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
-    """One for each client whose requests have stalled a leader, about its last one."""
-    recent = sorted((one for status in statuses for one in status.stalls), key=lambda one: -one.age_s)
-    last = {(one.stall.identity, one.stall.place, one.stall.address): one for one in recent}
+    """Return a warning for each client whose requests have stalled a leader, describing its latest stall."""
+    recent = sorted((event for status in statuses for event in status.stalls), key=lambda event: -event.age_s)
+    last = {(event.stall.identity, event.stall.place, event.stall.address): event for event in recent}
     return tuple(map(_stall, last.values()))
 
 

@@ -1,6 +1,6 @@
-"""Adds a node to a cluster: prepared here, added as a learner by the leader, promoted to a voter when it has caught up.
+"""Adds a node to a cluster: prepares its directory, adds it as a learner, and promotes it once it has caught up.
 
-Every step may be repeated: the same command continues after a crash or a timeout.
+Every step is safe to retry, so the same command resumes after a crash or a timeout.
 """
 
 from __future__ import annotations
@@ -24,43 +24,44 @@ if TYPE_CHECKING:
     from keelfs.admin_client import AdminClient
     from keelfs.protos import admin_pb2
 
-CLOSE: Final = 1000  # entries that a learner may lack before its promotion is requested; the leader decides
-UNKNOWN_S: Final = 2.0  # how long the answering node may not know a node that was just added
+CLOSE: Final = 1000  # the largest lag, in entries, at which promotion is requested; the leader decides
+UNKNOWN_S: Final = 2.0  # how long the responding node may take to learn of a new member
 _POLL_S: Final = 0.2
-_TELL_S: Final = 30.0
-_LATER: Final = (errno.EAGAIN, errno.EBUSY)
+_REPORT_S: Final = 30.0
+_RETRYABLE: Final = (errno.EAGAIN, errno.EBUSY)
 
 
-def add(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
+def add(leader: AdminClient, directory: Path, settings: NodeSettings) -> None:
     """Prepare the directory and add the node to the cluster, unless this was done before. Raises ClientError.
 
-    When the cluster refuses, the directory is as it was; when its answer is lost, it stays prepared for another attempt.
+    If the cluster refuses the node, the directory is left unchanged. If the reply is lost, it stays prepared for another
+    attempt.
     """
-    add_member(leader, directory, made)
-    if made.tls is not None and (standing := leader.mirror_status()).is_mirror:
-        with closing(leader.elsewhere(standing.source.split(","))) as source:
-            node_grant.add(source, made.name)
+    add_member(leader, directory, settings)
+    if settings.tls is not None and (status := leader.mirror_status()).is_mirror:
+        with closing(leader.elsewhere(status.source.split(","))) as source:
+            node_grant.add(source, settings.name)
 
 
-def add_member(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
-    """Prepare a node's directory and add it to the cluster. The node of a mirror gets no grant at the source here."""
+def add_member(leader: AdminClient, directory: Path, settings: NodeSettings) -> None:
+    """Prepare a node's directory and add it to the cluster. Unlike `add`, this gives a mirror node no grant at the source."""
     from keelfs.admin.node import node_directory  # imports the whole server, which `promote` does not need
 
     cluster = leader.members()
-    fresh = not node_directory.is_node(directory)
-    identity = node_directory.join(directory, made, cluster.cluster_id)
-    known = find(cluster, made.name)
-    if known is not None and known.incarnation == identity.node_id:
+    is_new = not node_directory.is_node(directory)
+    identity = node_directory.join(directory, settings, cluster.cluster_id)
+    existing = find(cluster, settings.name)
+    if existing is not None and existing.incarnation == identity.node_id:
         return
     try:
-        leader.add_member(made.name, identity.node_id, made.told_peer, made.told_client, made.told_admin)
+        leader.add_member(settings.name, identity.node_id, settings.told_peer, settings.told_client, settings.told_admin)
     except ClientError as error:
         if error.exit_code == ExitCode.UNAVAILABLE:
             raise ClientError(
-                f"{error} It is unknown whether node {made.name} was added; repeat the command.",
+                f"{error} It is unknown whether node {settings.name} was added; repeat the command.",
                 exit_code=error.exit_code,
             ) from error
-        if fresh:
+        if is_new:
             node_directory.forget(directory)
         raise
 
@@ -69,16 +70,16 @@ def promote(
     leader: AdminClient,
     name: str,
     timeout_s: float,
-    tell: Callable[[str], None] = lambda text: None,
+    notify: Callable[[str], None] = lambda text: None,
     *,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> None:
     """Make a learner a voter as soon as it has caught up. Raises ClientError, with exit code UNAVAILABLE after `timeout_s`
     without progress."""
-    until = clock() + timeout_s
+    deadline_s = clock() + timeout_s
     known_by_s = clock() + UNKNOWN_S
-    told, told_s = "", 0.0
+    reported_kind, reported_s = "", 0.0
     image, least_lag = None, math.inf
     while True:
         reply = leader.members(at_leader=True)
@@ -91,33 +92,36 @@ def promote(
             raise ClientError(f"there is no node {name!r} in the cluster", exit_code=ExitCode.USAGE)
         if member.voter:
             return
-        waits = f"node {name} is not connected yet; start its server if it is not running"
+        obstacle = f"node {name} is not connected yet; start its server if it is not running"
         if member.reachable:
-            waits = f"node {name} lacks {member.lag} entries"
+            obstacle = f"node {name} lacks {member.lag} entries"
             if member.lag <= CLOSE:
                 try:
                     leader.promote_member(name)
                     return
                 except ClientError as error:
-                    if error.errno not in _LATER and error.exit_code != ExitCode.UNAVAILABLE:
+                    if error.errno not in _RETRYABLE and error.exit_code != ExitCode.UNAVAILABLE:
                         raise
-                    waits = str(error)
+                    obstacle = str(error)
             if member.HasField("image"):
-                # A node reports no progress while it installs, so only the leader gives up on it.
+                # A node reports no progress while it installs the image, so leave it to the leader to time that out.
                 if member.image != image or 0 < member.image.size_bytes == member.image.done_bytes:
-                    until = clock() + timeout_s
-                image, least_lag, waits = member.image, math.inf, image_text(name, member.image)
+                    deadline_s = clock() + timeout_s
+                image = member.image
+                least_lag = math.inf
+                obstacle = image_text(name, member.image)
             elif 0 < member.lag < least_lag:
-                until, least_lag = clock() + timeout_s, member.lag
-        if clock() >= until:
+                deadline_s = clock() + timeout_s
+                least_lag = member.lag
+        if clock() >= deadline_s:
             raise ClientError(
-                f"node {name} made no progress within {timeout_s:g} s: {waits}. It stays a learner; try again later",
+                f"node {name} made no progress within {timeout_s:g} s: {obstacle}. It stays a learner; try again later",
                 exit_code=ExitCode.UNAVAILABLE,
             )
-        kind = re.split(" lacks |: ", waits)[0]
-        if kind != told or clock() >= told_s + _TELL_S:
-            told, told_s = kind, clock()
-            tell(f"waiting: {waits}")
+        kind = re.split(" lacks |: ", obstacle)[0]
+        if kind != reported_kind or clock() >= reported_s + _REPORT_S:
+            reported_kind, reported_s = kind, clock()
+            notify(f"waiting: {obstacle}")
         sleep(_POLL_S)
 
 

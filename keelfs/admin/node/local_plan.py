@@ -1,8 +1,8 @@
-"""What `keelfs up` runs in a directory, and where it keeps what. Ports are chosen once, so that URLs stay the same.
+"""The servers that `keelfs up` runs in a directory, and its layout. Ports are chosen once, so that URLs stay the same.
 
 DIR/objects/        file data of the volume `main`
-DIR/path            the path of DIR itself, which the volume and the settings of the nodes contain
-DIR/up.lock         locked by the running `keelfs up`; holds its process number
+DIR/up.path         the path of DIR itself, which the volume and the settings of the nodes contain
+DIR/up.lock         locked by the running `keelfs up`; holds its process ID
 DIR/*.log           one for each server; mount.log, up.log
 
 A single server, which uses the certificates of the user's own CA:
@@ -54,7 +54,7 @@ FILE_NAME: Final = "cluster.json"
 FORMAT: Final = 1
 SIZES: Final = (1, 3, 5)
 CLIENT: Final = "admin"
-ENDING_S: Final = 2.0  # how long a process takes to end after its file system was unmounted
+ENDING_S: Final = 2.0  # how long a process takes to exit after its file system was unmounted
 _HOSTS: Final = ("127.0.0.1", "localhost")
 
 
@@ -111,25 +111,33 @@ class LocalPlan:
         return self.directory / f"{node.name}.log"
 
     def settings(self, node: LocalNode) -> NodeSettings:
-        """What the node is told at its start."""
+        """Return the settings with which the node starts."""
         tls = TlsFiles.of(self.certs, node.name)
         return node_settings.complete(name=node.name, listen=node.listen, admin=node.admin, peer=node.peer, tls=tls)
 
 
 def plan(directory: Path, count: int | None = None, groups: int = 1) -> LocalPlan:
-    """The directory's plan; if it has none, a new one for `count` nodes, or for a single server, with free ports for `groups`
-    Raft groups. Raises ClientError."""
+    """Load the directory's plan, or create one.
+
+    A new plan has `count` nodes (by default a single server), and free ports for `groups` Raft groups. Raises ClientError.
+    """
     if count not in (None, *SIZES):
         raise ClientError("run 1, 3 or 5 nodes; an even number would not survive more failures", exit_code=ExitCode.USAGE)
-    found = load(directory)
-    # A new cluster would take the objects of a server in `meta` for those of a lost volume.
-    has = len(found.nodes) if found is not None else 1 if (directory / META).exists() else None
-    if has is not None and count not in (None, has):
-        holds = "a single server" if has == 1 else f"a cluster of {has} nodes"
-        raise ClientError(f"{directory} holds {holds}; leave --nodes out, or use another directory", exit_code=ExitCode.USAGE)
-    if found is not None:
+    existing = load(directory)
+    # A server in `meta` counts even without a plan: a new cluster would mistake its objects for those of a lost volume.
+    node_count = None
+    if existing is not None:
+        node_count = len(existing.nodes)
+    elif (directory / META).exists():
+        node_count = 1
+    if node_count is not None and count not in (None, node_count):
+        contents = "a single server" if node_count == 1 else f"a cluster of {node_count} nodes"
+        raise ClientError(
+            f"{directory} holds {contents}; leave --nodes out, or use another directory", exit_code=ExitCode.USAGE
+        )
+    if existing is not None:
         _require_same_path(directory)
-        return found
+        return existing
     if group_directory.lock(directory).exists():
         advice = f"start it with: {command('server', '--data', directory)}"
         raise ClientError(f"{directory} is the data directory of a server; {advice}", exit_code=ExitCode.USAGE)
@@ -142,7 +150,7 @@ def plan(directory: Path, count: int | None = None, groups: int = 1) -> LocalPla
 
 
 def _require_same_path(directory: Path) -> None:
-    """Raise ClientError if the directory was moved or copied. Its volume would keep new data in the former place."""
+    """Raise ClientError if the directory was moved or copied. Its volume would still write data to the old path."""
     if (former := _former_path(directory)) is None:
         return
     advice = "Move it there, or make that path a symbolic link to it"
@@ -155,15 +163,15 @@ def _require_same_path(directory: Path) -> None:
 
 
 def is_copy(directory: Path) -> bool:
-    """Whether the directory was copied from one that is still in its place. Raises ClientError."""
+    """Whether the directory is a copy whose original still exists. Raises ClientError."""
     if (former := _former_path(directory)) is None or not former.is_dir():
         return False
-    own = load(directory)
+    own_plan = load(directory)
     try:
         original = load(former)
     except ClientError as error:
-        return isinstance(error.__cause__, OSError)  # a plan that we may not read can be the original's
-    return own is not None and original is not None and own.url == original.url
+        return isinstance(error.__cause__, OSError)  # an unreadable plan may still be the original's
+    return own_plan is not None and original is not None and own_plan.url == original.url
 
 
 def _former_path(directory: Path) -> Path | None:
@@ -214,30 +222,32 @@ def _single(directory: Path, address: str) -> LocalPlan:
 
 
 def make_cluster(directory: Path, count: int, groups: int = 1) -> LocalPlan:
-    """A new plan for a cluster, even of one node. Its nodes leave room for any later Raft groups. Raises ClientError."""
+    """Create the plan for a cluster, which may have one node. The ports leave room for more Raft groups. Raises ClientError."""
     nodes = [
         LocalNode(f"n{number}", *(f"127.0.0.1:{port + offset}" for offset in range(PORTS)))
         for number, port in enumerate(free_ports(count, PORTS * groups, apart=PORTS * GROUPS_MAX), 1)
     ]
-    made = LocalPlan(directory, tuple(nodes))
+    local_plan = LocalPlan(directory, tuple(nodes))
     _write(directory, FILE_NAME, json.dumps({"format": FORMAT, "nodes": [asdict(node) for node in nodes]}, indent=1) + "\n")
-    return made
+    return local_plan
 
 
-def prepare(made: LocalPlan) -> None:
+def prepare(local_plan: LocalPlan) -> None:
     """Create missing certificates and settings. Raises ClientError."""
-    make_missing(made.certs, CLIENT, [node.name for node in made.nodes], _HOSTS)
-    files = made.client_tls
-    given = {"listen": made.authority, "tls_ca": files.ca, "tls_cert": files.cert, "tls_key": files.key}
-    text = "".join(f"{key} = {json.dumps(str(value))}\n" for key, value in given.items())
-    if not made.config.exists():
-        _write(made.directory, made.config.name, text)
+    make_missing(local_plan.certs, CLIENT, [node.name for node in local_plan.nodes], _HOSTS)
+    files = local_plan.client_tls
+    settings = {"listen": local_plan.authority, "tls_ca": files.ca, "tls_cert": files.cert, "tls_key": files.key}
+    text = "".join(f"{key} = {json.dumps(str(value))}\n" for key, value in settings.items())
+    if not local_plan.config.exists():
+        _write(local_plan.directory, local_plan.config.name, text)
 
 
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Lock the directory for this process. Waits for a process that is ending, because its file system was unmounted. Raises
-    ClientError if another process keeps the lock."""
+    """Lock the directory for this process. Raises ClientError if another process keeps the lock.
+
+    This waits up to ENDING_S, because the previous holder may still be exiting after an unmount.
+    """
     path = directory / "up.lock"
     try:
         make_directory(directory)
@@ -245,9 +255,9 @@ def locked(directory: Path) -> Iterator[None]:
     except OSError as error:
         raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
     try:
-        until_s = time.monotonic() + ENDING_S
+        deadline_s = time.monotonic() + ENDING_S
         while not try_lock(fd):
-            if time.monotonic() > until_s:
+            if time.monotonic() > deadline_s:
                 raise ClientError(f"process {holder(path)} runs in {directory}; stop it with: {command('down', directory)}")
             time.sleep(0.05)
         os.truncate(fd, 0)
@@ -257,16 +267,16 @@ def locked(directory: Path) -> Iterator[None]:
         os.close(fd)
 
 
-def running(made: LocalPlan, nodes: Sequence[LocalNode] | None = None) -> dict[str, int]:
-    """The processes of the running nodes, by name."""
-    found = {node.name: holder(group_directory.lock(made.data(node))) for node in nodes or made.nodes}
-    return {name: pid for name, pid in found.items() if pid is not None}
+def running(local_plan: LocalPlan, nodes: Sequence[LocalNode] | None = None) -> dict[str, int]:
+    """Return the process IDs of the running nodes, by name."""
+    pids = {node.name: holder(group_directory.lock(local_plan.data(node))) for node in nodes or local_plan.nodes}
+    return {name: pid for name, pid in pids.items() if pid is not None}
 
 
 def group_servers(data: Path) -> dict[Path, int]:
-    """The processes of a node's further Raft groups, by their data directories."""
-    places = [group_directory.path(data, group) for group in group_directory.further(data)]
-    return {place: pid for place in places if (pid := holder(group_directory.lock(place))) is not None}
+    """Return the process IDs of a node's additional Raft groups, by data directory."""
+    directories = [group_directory.path(data, group) for group in group_directory.further(data)]
+    return {path: pid for path in directories if (pid := holder(group_directory.lock(path))) is not None}
 
 
 def _write(directory: Path, name: str, text: str) -> None:

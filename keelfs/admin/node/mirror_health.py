@@ -1,6 +1,7 @@
-"""The rules of health.py for mirrors, at the mirror and at its source. Pure.
+"""The pure health rules for mirrors, at the mirror and at its source. See health.py.
 
-A mirror with a store of its own protects its source, so its faults are problems there too. Those of other mirrors are warnings.
+A mirror with its own store protects its source, so its faults are problems at the source too. The faults of other mirrors are
+only warnings there.
 """
 
 from __future__ import annotations
@@ -10,18 +11,18 @@ from typing import Final
 
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
 from keelfs.base.wording import age_text, counted, size_text
-from keelfs.metaserver.mirror.site_loss import ANEW, LACKS_BLOCKS, STARTING
+from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS, REBUILD_ADVICE, STARTING
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply
 
 #: A mirror hears from its source, and reports to it, every second.
 SILENT_MAX_MS: Final = 60_000
-#: A burst of file data may take long to copy. Copying that makes no progress is reported much sooner, as a trouble.
+#: A burst of file data may take long to copy. Copying that makes no progress is reported much sooner, as an error.
 DATA_LAG_MAX_MS: Final = 3_600_000
 
 _DETAILS: Final = "see the details with `keelfs mirror status`"
 _REBUILD: Final = "rebuild it with `keelfs mirror create --replace`"
 _IF_RESTORED: Final = f"if this cluster was restored from a backup, the mirror cannot follow it, so {_REBUILD}"
-_SHARES: Final = "has the metadata, but no copy of the data, so it does not survive the loss of its source's store"
+_NO_DATA_COPY: Final = "has the metadata, but no copy of the data, so it does not survive the loss of its source's store"
 
 
 def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
@@ -34,8 +35,8 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     if not mirror.is_mirror:
         return
     if mirror.needs_copy:
-        why = mirror.trouble.removesuffix(ANEW).rstrip(";: ")
-        yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {why}", _REBUILD)
+        reason = mirror.trouble.removesuffix(REBUILD_ADVICE).rstrip(";: ")
+        yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {reason}", _REBUILD)
     elif mirror.trouble:
         advice = "check the source. If it is lost, run `keelfs mirror promote` here"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror does not follow its source: {mirror.trouble}", advice)
@@ -46,17 +47,17 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
         text = "the source no longer keeps deleted data for this mirror, so some files may be unreadable here"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", text, "let it catch up")
     if not mirror.store:
-        advice = "if it should, give it a store with `keelfs mirror store`"
-        yield Problem(ProblemKind.MIRROR_WITHOUT_COPY, "", f"this mirror {_SHARES}", advice, Level.OK)
-    elif why := _why_lacking(mirror):
-        yield Problem(ProblemKind.MIRROR_LACKS_DATA, "", f"this mirror's own store lacks data: {why}", _DETAILS)
+        advice = "to protect against that, give it a store with `keelfs mirror store`"
+        yield Problem(ProblemKind.MIRROR_WITHOUT_COPY, "", f"this mirror {_NO_DATA_COPY}", advice, Level.OK)
+    elif reason := _missing_data_reason(mirror):
+        yield Problem(ProblemKind.MIRROR_LACKS_DATA, "", f"this mirror's own store lacks data: {reason}", _DETAILS)
     elif mirror.data_trouble == STARTING:
         yield Problem(
             ProblemKind.UNCONFIRMED, "", "this mirror has not checked its own store yet", "wait a minute", Level.UNKNOWN
         )
 
 
-def _why_lacking(mirror: MirrorStatusReply) -> str:
+def _missing_data_reason(mirror: MirrorStatusReply) -> str:
     if mirror.data_trouble not in ("", STARTING):
         return mirror.data_trouble
     if mirror.lost_blocks:
@@ -88,13 +89,13 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
             text = f"{name} has not checked its own store yet"
             yield Problem(ProblemKind.UNCONFIRMED, mirror.site, text, "wait a minute", Level.UNKNOWN)
         elif not has_copy:
-            text = f"{name} {'has no complete copy of any volume' if mirror.own_store else _SHARES}"
+            text = f"{name} {'has no complete copy of any volume' if mirror.own_store else _NO_DATA_COPY}"
             advice = f"run `keelfs mirror {'status' if mirror.own_store else 'store'}` there if it should protect this site"
             yield Problem(ProblemKind.MIRROR_WITHOUT_COPY, mirror.site, text, advice, Level.OK)
 
 
 def fault_of(mirror: KnownMirror) -> str:
-    """Say why a mirror does not keep up, in words that follow its name. Empty if it does."""
+    """Describe why a mirror is not keeping up, as a phrase to follow its name. Returns "" if it is keeping up."""
     if mirror.silent_ms > SILENT_MAX_MS:
         return f"has been silent for {'' if mirror.has_reported else 'at least '}{age_text(mirror.silent_ms // 1000)}"
     if mirror.trouble not in ("", STARTING):

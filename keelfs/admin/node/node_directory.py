@@ -1,10 +1,10 @@
-"""Makes a data directory a cluster node: founding, joining, restoring a state image, recovering a lone survivor. Offline.
+"""Offline steps that make a data directory a cluster node: founding, joining, restoring an image, recovering a survivor.
 
 raft (founding.py, survivor.py) and the store perform the steps. This module orders them so that the same command can be
 repeated after a crash or a refusal, and turns errors into messages for users.
 
-- `node.json` is written before the step that makes the directory a node's, and removed when that step is refused.
-- A file marks an unfinished restore, and another one an unfinished set-up of a new directory. Nothing starts on either.
+- `node.json` is written before the step that turns the directory into a node, and removed when that step is refused.
+- Marker files flag an unfinished restore and an unfinished setup of a new directory. No server starts on a marked directory.
 """
 
 from __future__ import annotations
@@ -67,16 +67,17 @@ def is_node(directory: Path) -> bool:
     """Whether the directory belongs to a node with a name and addresses, unlike an empty one or a single server's."""
     try:
         return is_of_node(RealDisk(), os.fspath(directory))
-    except (LogCorrupt, OSError):  # whoever opens the log reports that
+    except (LogCorrupt, OSError):  # the error is reported when the log is opened
         return os.path.exists(directory / BASE_NAME)
 
 
 def how_to_start(directory: Path) -> str:
     """Name the command that starts the directory's server, for a message."""
-    by_hand, place = command("server", "--data", directory), directory.absolute()
-    if place.parent != _UNIT_DIRECTORY or not is_node(place):
+    by_hand = command("server", "--data", directory)
+    path = directory.absolute()
+    if path.parent != _UNIT_DIRECTORY or not is_node(path):
         return by_hand
-    return f"systemctl enable --now keelfs-meta@{shlex.quote(place.name)} (or by hand: {by_hand})"
+    return f"systemctl enable --now keelfs-meta@{shlex.quote(path.name)} (or by hand: {by_hand})"
 
 
 def _is_new(directory: Path) -> bool:
@@ -85,26 +86,27 @@ def _is_new(directory: Path) -> bool:
 
 @contextlib.contextmanager
 def setting_up(directory: Path) -> Iterator[None]:
-    """Mark a new directory until the body has filled it. Otherwise a server would start there with an empty file system."""
+    """Mark a new directory as unfinished until the `with` block has filled it.
+
+    Without the marker, a server could start there with an empty file system.
+    """
     marker = directory / SETUP_NAME
     if _is_new(directory):
-        with contextlib.suppress(OSError):  # the body explains why it cannot use the directory
+        with contextlib.suppress(OSError):  # the `with` block will report why the directory is unusable
             RealDisk().make_directory(os.fspath(directory))
-            marker.touch(exist_ok=False)  # follows no link
+            marker.touch(exist_ok=False)  # exclusive creation does not follow a symbolic link
     try:
         yield
     finally:
         if not _is_new(directory):
-            with contextlib.suppress(OSError):  # it means nothing any more
+            with contextlib.suppress(OSError):  # the marker is ignored once the directory has data
                 marker.unlink()
 
 
 def require_finished(directory: Path) -> None:
-    """Raise ClientError if a restore or a set-up has begun here and not succeeded."""
+    """Raise ClientError if a restore or a setup has begun here and not succeeded."""
     if os.path.exists(directory / UNFINISHED_NAME):
-        raise ClientError(
-            f"{directory} holds a restore that has not ended; repeat 'keelfs backup restore', or use an empty directory"
-        )
+        raise ClientError(f"{directory} holds an unfinished restore; repeat 'keelfs backup restore', or use an empty directory")
     if os.path.exists(directory / SETUP_NAME) and _is_new(directory):
         raise ClientError(
             f"the set-up of {directory} has not succeeded, so the server would start without any data. Repeat the command "
@@ -115,65 +117,72 @@ def require_finished(directory: Path) -> None:
 
 
 def require_original(directory: Path, danger: str) -> None:
-    """Raise ClientError if the directory of a node, or of one of its Raft groups, is a copy that the operator has not
-    confirmed. `danger`: a sentence about what would go wrong."""
-    above = Path(os.path.abspath(directory)).parent
+    """Raise ClientError if the directory of a node, or of one of its Raft groups, is an unconfirmed copy.
+
+    `danger` is a sentence for the error message that says what would go wrong.
+    """
+    parent = Path(os.path.abspath(directory)).parent
     with explained(directory):
-        for place in (directory, above.parent) if above.name == group_directory.GROUPS else (directory,):
-            if copy_guard.is_copy(place):
-                raise ClientError(copy_guard.refusal(place, danger=danger), exit_code=ExitCode.USAGE)
+        for path in (directory, parent.parent) if parent.name == group_directory.GROUPS else (directory,):
+            if copy_guard.is_copy(path):
+                raise ClientError(copy_guard.refusal(path, danger=danger), exit_code=ExitCode.USAGE)
 
 
-def check_settings(directory: Path, made: NodeSettings) -> None:
-    """Check now what the server would refuse when it starts. Raises ClientError."""
+def check_settings(directory: Path, settings: NodeSettings) -> None:
+    """Raise ClientError now for settings that the server would refuse at startup."""
     try:
-        told = replace(made, advertise_client=made.told_client, advertise_admin=made.told_admin, advertise_peer=made.told_peer)
-        config_of(directory, told).validate()
+        advertised = replace(
+            settings,
+            advertise_client=settings.told_client,
+            advertise_admin=settings.told_admin,
+            advertise_peer=settings.told_peer,
+        )
+        config_of(directory, advertised).validate()
     except ServerError as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
-    if made.tls is None:
+    if settings.tls is None:
         return
     try:
-        server_context(made.tls)
-        principal = own_principal(made.tls)
+        server_context(settings.tls)
+        principal = own_principal(settings.tls)
     except CertificateError as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
-    if (principal.kind, principal.name) != ("node", made.name):
+    if (principal.kind, principal.name) != ("node", settings.name):
         raise ClientError(
-            f"{made.tls_cert} is the certificate of {principal}, not of node {made.name}; create one with "
-            f"'keelfs cluster certs node {made.name}'",
+            f"{settings.tls_cert} is the certificate of {principal}, not of node {settings.name}; create one with "
+            f"'keelfs cluster certs node {settings.name}'",
             exit_code=ExitCode.USAGE,
         )
 
 
-def config_of(directory: Path, made: NodeSettings) -> ServerConfig:
-    """The server's configuration of a node."""
+def config_of(directory: Path, settings: NodeSettings) -> ServerConfig:
+    """Return the server configuration for a node's settings."""
     return ServerConfig(
         data_dir=directory,
-        listen=made.listen,
-        admin=made.admin,
-        insecure=made.insecure,
-        name=made.name,
-        peer_listen=made.peer or None,
-        advertise_client=made.advertise_client,
-        advertise_admin=made.advertise_admin,
-        advertise_peer=made.advertise_peer,
-        tls=made.tls,
+        listen=settings.listen,
+        admin=settings.admin,
+        insecure=settings.insecure,
+        name=settings.name,
+        peer_listen=settings.peer or None,
+        advertise_client=settings.advertise_client,
+        advertise_admin=settings.advertise_admin,
+        advertise_peer=settings.advertise_peer,
+        tls=settings.tls,
     )
 
 
-def found(directory: Path, made: NodeSettings) -> Membership:
+def found(directory: Path, settings: NodeSettings) -> Membership:
     """Make the directory the first node of a new cluster. The directory of a single server keeps its volumes and its Raft
     groups. Raises ClientError."""
-    check_settings(directory, made)
+    check_settings(directory, settings)
     _require_no_node(directory)
-    with explained(directory), _with_settings(directory, made):
+    with explained(directory), _with_settings(directory, settings):
         if state_index(directory):
             asyncio.run(_bring_up_to_date(directory))
-        for group, place in group_directory.chosen(directory, None).items():
-            if place != directory and not is_node(place):
-                found(place, group_directory.settings(made, group))
-        return _found(directory, made, state_index(directory))
+        for group, group_data in group_directory.chosen(directory, None).items():
+            if group_data != directory and not is_node(group_data):
+                found(group_data, group_directory.settings(settings, group))
+        return _found(directory, settings, state_index(directory))
 
 
 async def _bring_up_to_date(directory: Path) -> None:
@@ -183,18 +192,18 @@ async def _bring_up_to_date(directory: Path) -> None:
             store.checkpoint()
 
 
-def _found(directory: Path, made: NodeSettings, index: int, term: int = FIRST_TERM) -> Membership:
+def _found(directory: Path, settings: NodeSettings, index: int, term: int = FIRST_TERM) -> Membership:
     disk = RealDisk()
     path = os.fspath(directory)
     disk.make_directory(path)
     identity = identities.load_or_create(disk, path)
-    return found_cluster(disk, path, made.member(identity.node_id), state_index=index, state_term=term)
+    return found_cluster(disk, path, settings.member(identity.node_id), state_index=index, state_term=term)
 
 
-def join(directory: Path, made: NodeSettings, cluster_id: str) -> NodeIdentity:
+def join(directory: Path, settings: NodeSettings, cluster_id: str) -> NodeIdentity:
     """Prepare an empty directory for the cluster. May be repeated until the node is started. Raises ClientError."""
-    check_settings(directory, made)
-    with explained(directory), _with_settings(directory, made):
+    check_settings(directory, settings)
+    with explained(directory), _with_settings(directory, settings):
         return join_cluster(RealDisk(), os.fspath(directory), cluster_id)
 
 
@@ -208,7 +217,7 @@ def forget(directory: Path) -> None:
 def begin_restore(directory: Path) -> str:
     """Prepare an empty directory for `restore`, and return the ID of the new cluster. Raises ClientError."""
     marker = directory / UNFINISHED_NAME
-    if os.path.exists(marker):  # an earlier attempt may have ended after it made the directory a node's
+    if os.path.exists(marker):  # an earlier attempt may have stopped after turning the directory into a node
         with explained(directory):
             for name in (BOOK_NAME, BASE_NAME):
                 (directory / name).unlink(missing_ok=True)
@@ -223,12 +232,12 @@ def begin_restore(directory: Path) -> str:
         return identities.load_or_create(disk, path).cluster_id
 
 
-def finish_restore(directory: Path, made: NodeSettings | None) -> None:
-    """Make a restored directory a single server's, or with `made` the only node of a cluster. Raises ClientError."""
+def finish_restore(directory: Path, settings: NodeSettings | None) -> None:
+    """Finish a restore as a single server, or with `settings` as the only node of a cluster. Raises ClientError."""
     with explained(directory):
-        if made is not None:
-            with _with_settings(directory, made):
-                _found(directory, made, state_index(directory))
+        if settings is not None:
+            with _with_settings(directory, settings):
+                _found(directory, settings, state_index(directory))
         (directory / UNFINISHED_NAME).unlink()
         RealDisk().sync_directory(os.fspath(directory))
 
@@ -256,15 +265,15 @@ def mirrored(directory: Path) -> mirror.Mirror | None:
 def restore(
     file: Path,
     directory: Path,
-    made: NodeSettings,
+    settings: NodeSettings,
     advance: Callable[[int], None] = lambda size: None,
     prepare: Callable[[LayeredStore, ImageHeader], None] = lambda store, header: None,
 ) -> ImageHeader:
-    """A new cluster of this node alone, with the state of a state image file. Its id is new. Raises ClientError.
+    """Create a one-node cluster with a new ID from a state image file. Raises ClientError.
 
-    `advance` is told how many bytes have been read since the last time. `prepare` may change the state before it is anybody's.
+    `advance` is called with the size of each chunk that is read. `prepare` may change the state before the cluster is founded.
     """
-    check_settings(directory, made)
+    check_settings(directory, settings)
     disk = RealDisk()
     path = os.fspath(directory)
     with explained(directory), open_image(file) as reader:
@@ -274,8 +283,8 @@ def restore(
         disk.sync_directory(path)
         header = reader.header
         asyncio.run(_install(directory, reader, advance, prepare))
-        with _with_settings(directory, made):
-            _found(directory, made, header.index, header.term)
+        with _with_settings(directory, settings):
+            _found(directory, settings, header.index, header.term)
         if mirrored(directory) is None:
             go_alone(directory)
         (directory / UNFINISHED_NAME).unlink()
@@ -316,7 +325,7 @@ def open_image(file: Path) -> ImageReader:
             )
         return ImageReader(RealDisk(), os.fspath(file))
     except ImageDamaged as error:
-        raise _damaged(error) from error
+        raise _damaged_error(error) from error
     except OSError as error:
         raise ClientError(f"cannot read {file}: {error.strerror}") from error
 
@@ -324,7 +333,7 @@ def open_image(file: Path) -> ImageReader:
 def survivor_of(directory: Path) -> Survivor:
     """Facts about a node's directory, to compare the surviving nodes. Raises ClientError."""
     with explained(directory):
-        return survivor.look(RealDisk(), os.fspath(directory), state_index(directory))
+        return survivor.read_survivor(RealDisk(), os.fspath(directory), state_index(directory))
 
 
 def go_alone(directory: Path) -> tuple[Survivor, Survivor]:
@@ -334,7 +343,10 @@ def go_alone(directory: Path) -> tuple[Survivor, Survivor]:
 
 
 def _fork_entry(directory: Path) -> bytes:
-    """The entry that skips the numbers which the old cluster may have used. A mirror has none: its source assigns them."""
+    """Return the log entry that skips the numbers that the old cluster may have used.
+
+    For a mirror the result is empty, because its source assigns the numbers.
+    """
     with _state(directory) as store:
         if store is not None and mirror.find(store) is not None:
             return b""
@@ -348,9 +360,9 @@ def waive(directory: Path, index: int) -> None:
     with explained(directory):
         if not cluster_id(directory):
             raise ClientError(f"{directory} is not the data directory of a node", exit_code=ExitCode.USAGE)
-        at = state_index(directory)
-        if index <= at:
-            raise ClientError(f"entry {index} was applied already: the node is at entry {at}", exit_code=ExitCode.USAGE)
+        applied = state_index(directory)
+        if index <= applied:
+            raise ClientError(f"entry {index} was applied already: the node is at entry {applied}", exit_code=ExitCode.USAGE)
         waivers.add(directory, index)
 
 
@@ -362,7 +374,7 @@ def state_index(directory: Path) -> int:
 
 @contextlib.contextmanager
 def _state(directory: Path) -> Iterator[LmdbStore | None]:
-    """The directory's state, to read; None if there is none. Raises StoreError."""
+    """Open the directory's state read-only, or yield None if it has no state. Raises StoreError."""
     try:
         store = LmdbStore.open(directory / STATE_NAME, create=False, readonly=True)
     except StoreMissing:
@@ -389,21 +401,21 @@ def _require_empty(directory: Path) -> None:
 
 
 @contextlib.contextmanager
-def _with_settings(directory: Path, made: NodeSettings) -> Iterator[None]:
+def _with_settings(directory: Path, settings: NodeSettings) -> Iterator[None]:
     """Write node.json, and restore the old one if the body fails."""
     path = directory / node_settings.FILE_NAME
-    before = None
-    # Through a link, root would copy one of its own files for the directory's owner.
+    old_content = None
+    # Do not follow links: the directory's owner could otherwise trick root into copying one of root's files here.
     with contextlib.suppress(FileNotFoundError), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
-        before = file.read()
-    node_settings.write(directory, made)
+        old_content = file.read()
+    node_settings.write(directory, settings)
     try:
         yield
     except BaseException:
-        if before is None:
+        if old_content is None:
             path.unlink(missing_ok=True)
         else:
-            atomic_file.replace(RealDisk(), os.fspath(directory), path.name, before)
+            atomic_file.replace(RealDisk(), os.fspath(directory), path.name, old_content)
         raise
 
 
@@ -417,7 +429,7 @@ def explained(directory: Path) -> Iterator[None]:
     except LogCorrupt as error:
         raise ClientError(f"the data in {directory} cannot be used: {error}") from error
     except ImageDamaged as error:
-        raise _damaged(error) from error
+        raise _damaged_error(error) from error
     except StoreBusy as error:
         raise ClientError(f"a server runs on {directory}; stop it first") from error
     except (ReplicationError, StoreError) as error:
@@ -431,5 +443,5 @@ def explained(directory: Path) -> Iterator[None]:
         raise ClientError(f"{error.filename or directory}: {error.strerror}", exit_code=code) from error
 
 
-def _damaged(error: ImageDamaged) -> ClientError:
+def _damaged_error(error: ImageDamaged) -> ClientError:
     return ClientError(f"the state image is damaged: {error}; try again")

@@ -19,9 +19,9 @@ def add(source: AdminClient, node: str) -> None:
     try:
         if any(member.name == node for member in source.members().members):
             say(f"warning: the source also has a node {node}, so this node is an administrator there; prefer another name")
-        if not any(grants.decode(one).role is Role.MIRROR for one in source.grants(name).grants_json):
+        if not any(grants.decode(encoded).role is Role.MIRROR for encoded in source.grants(name).grants_json):
             source.add_grant(grants.encode(Grant(name, Role.MIRROR)))
             say(f"{name} has the role mirror at the source now")
     except ClientError as error:
-        needed = command("grant", "add", name, "--role", "mirror", "--admin", ",".join(source.addresses))
-        say(f"warning: {name} got no grant at the source: {error}\nAn administrator must run: {needed}")
+        grant_command = command("grant", "add", name, "--role", "mirror", "--admin", ",".join(source.addresses))
+        say(f"warning: {name} got no grant at the source: {error}\nAn administrator must run: {grant_command}")

@@ -10,7 +10,7 @@ Rules:
 - Flags of `keelfs server` override it, and it overrides the site's settings.
 - The address given to others (`told_*`) is the advertised one, or else the listen address. The node announces it to the other
   nodes, and the leader records a new one in the log.
-- No secrets: paths of keys, never keys.
+- The file contains no secrets, only the paths of keys.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _EVERYWHERE: Final = frozenset(("0.0.0.0", "::", "0"))
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """Addresses are host:port; "" = not given. Paths are absolute."""
+    """The settings of a node. Addresses are host:port, or "" if not set. Paths are absolute."""
 
     name: str
     listen: str
@@ -87,13 +87,13 @@ def complete(
     tls: TlsFiles | None = None,
     insecure: bool = False,
 ) -> NodeSettings:
-    """Complete the given settings with defaults. `advertise`: client, admin, peer. Raises ClientError."""
+    """Fill in defaults for missing settings. `advertise` holds the client, admin and peer address. Raises ClientError."""
     client = parse_address(listen)
-    made = NodeSettings(
+    settings = NodeSettings(
         name=name,
         listen=str(client),
-        admin=str(parse_address(admin) if admin else _after(client, 1, "--admin")),
-        peer=str(parse_address(peer) if peer else _after(client, PEER_OFFSET, "--peer")),
+        admin=str(parse_address(admin) if admin else _offset_address(client, 1, "--admin")),
+        peer=str(parse_address(peer) if peer else _offset_address(client, PEER_OFFSET, "--peer")),
         advertise_client=_address(advertise[0]),
         advertise_admin=_address(advertise[1]),
         advertise_peer=_address(advertise[2]),
@@ -102,27 +102,27 @@ def complete(
         tls_key=os.path.abspath(tls.key) if tls else "",
         insecure=insecure,
     )
-    check(made)
-    return made
+    check(settings)
+    return settings
 
 
-def check(made: NodeSettings) -> None:
+def check(settings: NodeSettings) -> None:
     """Refuse settings that no member of a cluster can have. Raises ClientError."""
     try:
-        membership.check(made.member("00000000-0000-0000-0000-000000000000"))
+        membership.check(settings.member("00000000-0000-0000-0000-000000000000"))
     except Refused as refused:
         raise ClientError(str(refused), exit_code=ExitCode.USAGE) from refused
-    for option, address in (("client", made.told_client), ("admin", made.told_admin), ("peer", made.told_peer)):
+    for option, address in (("client", settings.told_client), ("admin", settings.told_admin), ("peer", settings.told_peer)):
         if parse_address(address).host in _EVERYWHERE:
             raise ClientError(
                 f"{address} means all addresses of this machine, which other machines cannot use; give the address that they "
                 f"connect to, with --advertise-{option} HOST:PORT",
                 exit_code=ExitCode.USAGE,
             )
-    told = [made.listen, made.admin, made.peer]
-    if len(set(told)) != len(told):
+    addresses = [settings.listen, settings.admin, settings.peer]
+    if len(set(addresses)) != len(addresses):
         raise ClientError("--listen, --admin and --peer need a port each", exit_code=ExitCode.USAGE)
-    if len({bool(path) for path in (made.tls_ca, made.tls_cert, made.tls_key)}) != 1:
+    if len({bool(path) for path in (settings.tls_ca, settings.tls_cert, settings.tls_key)}) != 1:
         raise ClientError(
             "TLS needs the CA's certificate, the node's certificate and the node's key; give --certs DIR, or --tls-ca, "
             "--tls-cert and --tls-key",
@@ -130,9 +130,9 @@ def check(made: NodeSettings) -> None:
         )
 
 
-def write(directory: Path, made: NodeSettings) -> None:
+def write(directory: Path, settings: NodeSettings) -> None:
     """Write the settings durably. Raises ClientError."""
-    text = json.dumps({"format": FORMAT, **asdict(made)}, indent=1)
+    text = json.dumps({"format": FORMAT, **asdict(settings)}, indent=1)
     disk = RealDisk()
     with failing_as(f"cannot write {directory / FILE_NAME}"):
         disk.make_directory(os.fspath(directory))
@@ -150,47 +150,47 @@ def read(directory: Path) -> NodeSettings | None:
         raise ClientError(f"cannot read {path}: {error.strerror}") from error
     if data is None:
         return None
-    made = _decode(data, path)
-    check(made)
-    return made
+    settings = _decode(data, path)
+    check(settings)
+    return settings
 
 
 def _decode(data: bytes, path: Path) -> NodeSettings:
     try:
-        found = json.loads(data)
+        document = json.loads(data)
     except ValueError as error:
-        raise _wrong(path, f"it is not JSON ({error})") from None
-    if not isinstance(found, dict):
-        raise _wrong(path, "it is not a JSON object")
-    form = found.pop("format", None)
-    if form != FORMAT:
-        raise _wrong(path, f"its format is {form!r}, and this release reads format {FORMAT}")
-    known = {field.name: bool if field.name == "insecure" else str for field in fields(NodeSettings)}
-    for key, value in found.items():
-        if key not in known:
-            raise _wrong(path, f"{key[:64]!r} is not a setting of a node")
-        if type(value) is not known[key]:
-            raise _wrong(path, f"{key!r} must be {'true or false' if known[key] is bool else 'text'}")
+        raise _invalid(path, f"it is not JSON ({error})") from None
+    if not isinstance(document, dict):
+        raise _invalid(path, "it is not a JSON object")
+    version = document.pop("format", None)
+    if version != FORMAT:
+        raise _invalid(path, f"its format is {version!r}, and this release reads format {FORMAT}")
+    types = {field.name: bool if field.name == "insecure" else str for field in fields(NodeSettings)}
+    for key, value in document.items():
+        if key not in types:
+            raise _invalid(path, f"{key[:64]!r} is not a setting of a node")
+        if type(value) is not types[key]:
+            raise _invalid(path, f"{key!r} must be {'true or false' if types[key] is bool else 'text'}")
     for key in ("name", "listen", "admin", "peer"):
-        if not found.get(key):
-            raise _wrong(path, f"{key!r} is missing")
+        if not document.get(key):
+            raise _invalid(path, f"{key!r} is missing")
     for key in ("listen", "admin", "peer", "advertise_client", "advertise_admin", "advertise_peer"):
         try:
-            _address(found.get(key, ""))
+            _address(document.get(key, ""))
         except ClientError as error:
-            raise _wrong(path, f"{key!r}: {error}") from None
-    return NodeSettings(**found)
+            raise _invalid(path, f"{key!r}: {error}") from None
+    return NodeSettings(**document)
 
 
 def _address(text: str) -> str:
     return str(parse_address(text)) if text else ""
 
 
-def _after(client: Address, offset: int, option: str) -> Address:
+def _offset_address(client: Address, offset: int, option: str) -> Address:
     if client.port + offset > 65535:
         raise ClientError(f"there is no port {client.port + offset}; choose one with {option}", exit_code=ExitCode.USAGE)
     return Address(client.host, client.port + offset)
 
 
-def _wrong(path: Path, why: str) -> ClientError:
-    return ClientError(f"{path} cannot be used: {why}. docs/reference/nodes.md describes it", exit_code=ExitCode.USAGE)
+def _invalid(path: Path, reason: str) -> ClientError:
+    return ClientError(f"{path} cannot be used: {reason}. docs/reference/nodes.md describes it", exit_code=ExitCode.USAGE)

@@ -17,7 +17,7 @@ class Level(enum.StrEnum):
 
 
 class ProblemKind(enum.StrEnum):
-    """The values appear in JSON, metrics and alerts (docs/reference/health.md)."""
+    """The kinds of health findings. Their values appear in JSON, metrics and alerts (docs/reference/health.md)."""
 
     NO_LEADER = "no-leader"
     NO_MAJORITY = "no-majority"
@@ -92,9 +92,12 @@ OF_MIRRORS: Final = tuple(kind for kind in ProblemKind if kind.startswith(("mirr
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A problem of a cluster. `subject` names a node, volume or client, or is empty. `text` says what is wrong, and `advice`
-    what to do. Both start in lower case and have no full stop; commands in them stand between backticks. `level`: the best
-    health that the cluster can have with it, so OK for a warning."""
+    """A problem of a cluster.
+
+    `subject` names a node, volume or client, or is empty. `text` says what is wrong, and `advice` what to do. Both start in
+    lowercase, have no final period, and put commands in backticks. `level` is the best health that the cluster can have with
+    this problem, which is OK for a warning.
+    """
 
     kind: ProblemKind
     subject: str

@@ -1,4 +1,4 @@
-"""Finds the process that has locked a file, and ends such processes and this one's children."""
+"""Finds the process that holds a lock file, and stops such processes and child processes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def interrupt(_signal: int, _frame: FrameType | None) -> None:
 
 
 def stop_child(child: subprocess.Popen[bytes] | None) -> None:
-    """Send SIGTERM, and after a minute SIGKILL. Returns when the process has ended."""
+    """Send SIGTERM, and after a minute SIGKILL. Returns when the process has exited."""
     if child is None or child.poll() is not None:
         return
     child.send_signal(signal.SIGTERM)
@@ -39,7 +39,7 @@ def stop_child(child: subprocess.Popen[bytes] | None) -> None:
 
 
 def holder(path: Path) -> int | None:
-    """The process that has locked this file, as written in it; None if the file is not locked."""
+    """Return the process ID that is written in a lock file, or None if the file is not locked."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -60,7 +60,7 @@ def confirmed_holder(lock: Path) -> int | None:
     pid = holder(lock)
     if pid is None or _may_have_open(pid, lock):
         return pid
-    if holder(lock) != pid:  # it has just ended
+    if holder(lock) != pid:  # the holder has just exited
         return None
     raise ClientError(
         f"{lock} is locked, but not by process {pid}, which it names. If the server runs in a container or on another machine, "
@@ -72,20 +72,21 @@ def require_own_lock(lock: Path) -> None:
     """Raise ClientError if the lock's holder has opened it under another name, as when `cp -al` has copied its directory."""
     if (pid := holder(lock)) is None or lock.stat().st_nlink == 1:
         return
-    with contextlib.suppress(OSError):  # it has ended, or cannot be inspected
-        for opened in _opened_as(pid, lock):
-            if opened != lock.resolve():
-                why = f"{lock} is a hard link to {opened}, which process {pid} has locked"
-                raise ClientError(f"nothing was stopped, because {why}; to stop that process, name its own directory")
+    with contextlib.suppress(OSError):  # the holder has exited, or cannot be inspected
+        for open_path in _opened_as(pid, lock):
+            if open_path != lock.resolve():
+                reason = f"{lock} is a hard link to {open_path}, which process {pid} has locked"
+                raise ClientError(f"nothing was stopped, because {reason}; to stop that process, name its own directory")
 
 
 def _opened_as(pid: int, file: Path) -> Iterator[Path]:
     """The paths under which a process has a file open. Raises OSError."""
     for descriptor in Path(f"/proc/{pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):  # it was closed
-            opened = descriptor.readlink()
-            if opened.name == file.name and descriptor.samefile(file):  # names first: stat can hang on a mount
-                yield opened
+            open_path = descriptor.readlink()
+            # Compare the names first, because stat can hang on a mount.
+            if open_path.name == file.name and descriptor.samefile(file):
+                yield open_path
 
 
 def _may_have_open(pid: int, file: Path) -> bool:
@@ -97,8 +98,10 @@ def _may_have_open(pid: int, file: Path) -> bool:
 
 
 def end(locks: Iterable[Path]) -> None:
-    """Send SIGTERM to the processes that have locked these files, and wait until they have ended. Raises ClientError if one
-    cannot be found or does not end, and PermissionError."""
+    """Send SIGTERM to the processes that hold these lock files, and wait until they exit.
+
+    Raises ClientError if a holder cannot be identified or does not exit in time, and PermissionError if it may not be signaled.
+    """
     with contextlib.ExitStack() as stack:
         waiting = {}
         for pid in [pid for lock in locks if (pid := confirmed_holder(lock)) is not None]:
@@ -107,9 +110,9 @@ def end(locks: Iterable[Path]) -> None:
                 stack.callback(os.close, fd)
                 os.kill(pid, signal.SIGTERM)
                 waiting[fd] = pid
-        until = time.monotonic() + STOP_S
+        deadline_s = time.monotonic() + STOP_S
         while waiting:
-            ready, _, _ = select.select(list(waiting), [], [], max(until - time.monotonic(), 0))
+            ready, _, _ = select.select(list(waiting), [], [], max(deadline_s - time.monotonic(), 0))
             if not ready:
                 raise ClientError(f"process {next(iter(waiting.values()))} does not stop; see its log, or kill it")
             for fd in ready:

@@ -1,10 +1,10 @@
-"""Says what each volume would lose in a disaster, by what its Raft group's leader reports. Pure.
+"""Computes what each volume would lose in a disaster, from the status of its Raft group's leader. No I/O.
 
-A volume is protected against the loss of the servers if the store has its latest state. A rehearsal that has failed, or none
-for long, is a problem too, because nobody knows then whether a restore works.
+A volume is protected against the loss of the servers if the store has its latest state. A failed or overdue rehearsal is also a
+problem, because it is then unknown whether a restore works.
 
-Only a mirror with a store of its own is known to survive the site: KeelFS cannot tell where a store is. To have no mirror is
-no problem.
+Only a mirror with its own store is known to survive the loss of the site, because KeelFS cannot tell where a store is located.
+Having no mirror is not reported as a problem.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from keelfs.protos import admin_pb2, changelog_pb2
 LAG_MAX_S: Final = 60
 #: Leaders rehearse every day.
 UNREHEARSED_MAX_S: Final = 7 * 86400
-FREE_SPACE: Final = "enlarge the store, or free space in it: `keelfs usage --bucket` shows what takes it"
+FREE_SPACE: Final = "enlarge the store, or free space in it: `keelfs usage --bucket` shows what uses it"
 
 
 @dataclass(frozen=True, slots=True)
 class GroupBackups:
-    """The backups of a Raft group. `now_s`: the time of day at its leader."""
+    """The backups of a Raft group. `now_s` is the wall-clock time at its leader."""
 
     status: admin_pb2.BackupStatus
     volumes: tuple[admin_pb2.VolumeBackup, ...]
@@ -38,10 +38,16 @@ class GroupBackups:
 
 @dataclass(frozen=True, slots=True)
 class VolumeProtection:
-    """What a volume would lose. `server_loss_s`: the backups lack the changes of so many last seconds; None: perhaps all.
-    `site_loss_s`: the same for the best `mirror` that has a store of its own; None: there is none, or it lacks older data too.
-    The ages are in seconds, and None if there was no rehearsal, or no earlier backup. `interval_s`: between earlier backups; 0:
-    none are made. `error`: what is wrong with the backups. `mirror_note`: what is wrong with that mirror, or limits its use."""
+    """What a volume would lose in a disaster.
+
+    - `server_loss_s` is how many seconds of recent changes the backups lack, or None if they may lack everything.
+    - `site_loss_s` is how many seconds the best `mirror` with its own store lacks. It is None if there is no such mirror, or if
+      it also lacks older data.
+    - `rehearsal_age_s` and `earlier_age_s` are the ages of the last rehearsal and the last earlier backup, or None if there has
+      been none.
+    - `interval_s` is the time between earlier backups, or 0 if they are off.
+    - `error` describes a problem of the backups, and `mirror_note` a problem or limitation of the mirror.
+    """
 
     volume: str
     store: str
@@ -78,9 +84,9 @@ class VolumeProtection:
 
     @property
     def earlier_text(self) -> str:
-        return (
-            ("none yet" if self.interval_s else "off") if self.earlier_age_s is None else f"{age_text(self.earlier_age_s)} ago"
-        )
+        if self.earlier_age_s is None:
+            return "none yet" if self.interval_s else "off"
+        return f"{age_text(self.earlier_age_s)} ago"
 
 
 def _loss_text(seconds: float) -> str:
@@ -98,55 +104,58 @@ def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]
     status = group.status
     error = next((brief for brief, _ in _group_problems(group)), "")
     loss_s = status.lag_ms / 1000 if status.has_state else None
-    for one in group.volumes:
-        ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (status.rehearsed_s, one.last_s)]
-        found = VolumeProtection(one.volume, status.store, loss_s, ages[0], ages[1], one.interval_s, error or one.error)
-        if (cover := site_loss.best_cover(mirrors, one.volume)) is not None:
+    for backup in group.volumes:
+        ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (status.rehearsed_s, backup.last_s)]
+        protection = VolumeProtection(
+            backup.volume, status.store, loss_s, ages[0], ages[1], backup.interval_s, error or backup.error
+        )
+        if (cover := site_loss.best_cover(mirrors, backup.volume)) is not None:
             in_part = "cannot be promoted, only dumped" * cover.mirror.in_part
-            faults = (fault_of(cover.mirror) or in_part, cover.mirror.lacks.get(one.volume, ""))
+            faults = (fault_of(cover.mirror) or in_part, cover.mirror.lacks.get(backup.volume, ""))
             note = "; ".join(f"the mirror {fault}" for fault in faults if fault)
-            found = replace(found, site_loss_s=cover.lacks_s, mirror=cover.mirror.cluster, mirror_note=note)
-        yield found
+            protection = replace(protection, site_loss_s=cover.lacks_s, mirror=cover.mirror.cluster, mirror_note=note)
+        yield protection
 
 
 def problems(group: GroupBackups) -> Iterator[Problem]:
     """Judge the backups of a Raft group, for health.py."""
-    yield from (of_group := [problem for _, problem in _group_problems(group)])
-    if group.volumes and not group.status.has_state and not of_group:
+    group_problems = [problem for _, problem in _group_problems(group)]
+    yield from group_problems
+    if group.volumes and not group.status.has_state and not group_problems:
         text = "the leader has not found or written a complete backup yet"
         yield Problem(ProblemKind.UNCONFIRMED, "", text, "wait a minute", Level.UNKNOWN)
     if group.status.rehearsal_warning:
         text = f"the last rehearsal of a restore warns: {group.status.rehearsal_warning}"
         advice = "run `keelfs backup verify` where all stores can be reached"
         yield Problem(ProblemKind.REHEARSAL_INCOMPLETE, "", text, advice, Level.OK)
-    for one in group.volumes:
-        if one.error:
-            text = f"volume {one.volume} gets no earlier backups: {one.error}"
+    for backup in group.volumes:
+        if backup.error:
+            text = f"volume {backup.volume} gets no earlier backups: {backup.error}"
             yield Problem(
-                ProblemKind.BACKUP_FAILING, one.volume, text, "the leader keeps trying; `keelfs backup run` tries now"
+                ProblemKind.BACKUP_FAILING, backup.volume, text, "the leader keeps trying; `keelfs backup run` tries now"
             )
 
 
 def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
-    """The problems that concern all volumes of a group, the worst first. Each comes with a few words for a volume's note."""
+    """Yield the problems that affect all volumes of a group, the worst first, each with a short text for the volumes' notes."""
     status, lag_s = group.status, group.status.lag_ms // 1000
     if status.intended_store:
         text = f"the promotion of this mirror is unfinished: its backups still go to its source's store, {status.store}"
         advice = f"run `keelfs mirror promote` again, which moves them to {status.intended_store}"
         yield "the backups still go to the source's store", Problem(ProblemKind.BACKUP_MISSING, "", text, advice)
     if status.error or lag_s > LAG_MAX_S:
-        why = status.error or f"{status.store} is too slow, or does not answer"
+        reason = status.error or f"{status.store} is too slow, or does not answer"
         advice = (
             "the leader keeps trying, and meanwhile deletes data only from stores that are full. Every server needs the "
             "store, free space in it, and its credentials (under systemd: in /etc/keelfs/meta-NAME.env)"
         )
-        what = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
-        text = f"{what if status.has_state else 'the backups lack a current state'}: {why}"
+        summary = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
+        text = f"{summary if status.has_state else 'the backups lack a current state'}: {reason}"
         kind = ProblemKind.BACKUP_FAILING if status.has_state else ProblemKind.BACKUP_MISSING
         yield status.error or "the backups are behind", Problem(kind, "", text, FREE_SPACE if status.is_full else advice)
     elif not status.store and group.volumes:
-        which = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
-        text = f"no backup protects {which} against the loss of the servers"
+        volumes = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
+        text = f"no backup protects {volumes} against the loss of the servers"
         remedy = "run `keelfs backup setup SERVER --store STORE`"
         yield "no backups are set up", Problem(ProblemKind.BACKUP_MISSING, "", text, remedy)
     age_s = backups.unrehearsed_s(group.now_s, rehearsed_s=status.rehearsed_s, since_s=status.since_s)
@@ -161,8 +170,9 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
 
 
 def held_deletions(held: admin_pb2.HeldData) -> Problem:
-    """Say who keeps deleted data in the store, and how to free it."""
-    text, mirror = f"{size_text(held.bytes)} of deleted data stay in the store", held.mirror[:8]
+    """Describe which backup or mirror keeps deleted data in the store, and how to free that space."""
+    text = f"{size_text(held.bytes)} of deleted data stay in the store"
+    mirror = held.mirror[:8]
     if not mirror:
         advice = "repair or enlarge their store, or choose another with `keelfs backup setup SERVER --store STORE`"
         return Problem(ProblemKind.DELETIONS_HELD, "", f"{text} for the backups, which are behind", advice)

@@ -1,8 +1,9 @@
 """Lets nodes that have new addresses find each other.
 
-A node announces its addresses on each connection, and the leader records them. So nodes need help only if neither of two knows
-where the other is. This module asks each node who and where it is, and tells the others. The further Raft groups learn it from
-the first one (group_keeper.py). Nothing here changes who is a member, so it cannot cost data, and may be repeated.
+A node announces its addresses on each connection, and the leader records them. So two nodes only need help if neither knows the
+other's address. This module asks each node for its name and address, and passes them to the others. Additional Raft groups
+learn the addresses from the first group (group_keeper.py). The membership never changes here, so this cannot lose data and is
+safe to retry.
 """
 
 from __future__ import annotations
@@ -30,16 +31,16 @@ _POLL_S: Final = 0.5
 def reconnect(addresses: Sequence[str], connect: Connect, timeout_s: float) -> ClusterView:
     """Introduce the nodes at these admin addresses to each other. Returns when every Raft group has a leader, which has
     recorded the addresses of all nodes that answer. Raises ClientError."""
-    until_s = time.monotonic() + timeout_s
+    deadline_s = time.monotonic() + timeout_s
     while True:
         view = cluster_view.look_at_groups(addresses, connect)
         answering = [node for node in view.nodes if node.answers]
         for node in answering if view.moved else ():
             with connect(node.admin) as client:
-                client.introduce({one.name: one.peer for one in answering})
+                client.introduce({other.name: other.peer for other in answering})
         if not (obstacle := _obstacle(view)):
             return view
-        if time.monotonic() >= until_s:
+        if time.monotonic() >= deadline_s:
             raise ClientError(
                 f"{obstacle}. Start all nodes, check that they reach each other's peer ports, and repeat the command with the "
                 "address of each",
@@ -49,12 +50,13 @@ def reconnect(addresses: Sequence[str], connect: Connect, timeout_s: float) -> C
 
 
 def _obstacle(view: ClusterView) -> str:
-    for one in view.groups:
-        where = f"Raft group {one.group}" if one.group > FIRST else "the cluster"
-        silent = "".join(f"; {node.name}: {node.why}" for node in one.nodes if not node.answers)
-        if not one.leader:
-            return f"{where} has no leader{silent}"
-        lost = [node.name for node in one.nodes if not node.answers and node.reachable]  # its address is not recorded yet
-        if names := [*one.moved, *lost]:
-            return f"{where} has not recorded a working address of {', '.join(names)}{silent}"
+    for group in view.groups:
+        subject = f"Raft group {group.group}" if group.group > FIRST else "the cluster"
+        silent = "".join(f"; {node.name}: {node.why}" for node in group.nodes if not node.answers)
+        if not group.leader:
+            return f"{subject} has no leader{silent}"
+        # If only the leader reaches a node, its new address is not recorded yet.
+        unrecorded = [node.name for node in group.nodes if not node.answers and node.reachable]
+        if names := [*group.moved, *unrecorded]:
+            return f"{subject} has not recorded a working address of {', '.join(names)}{silent}"
     return ""

@@ -1,4 +1,4 @@
-"""What the commands that withdraw access share: they work on full disks, and say what could still undo them."""
+"""Helpers for the commands that revoke access, which must work on full disks and warn if a revocation could be undone."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from keelfs.base.exit_codes import ExitCode
 
 T = TypeVar("T")
 
-#: Healthy backups and mirrors have a change by then.
+#: Healthy backups and mirrors receive a change within this time.
 COPIED_S: Final = 5.0
 _POLL_S: Final = 0.2
-#: The first room that a node makes may go to an election, or to the entries that it lacks.
+#: The first space that a node frees may be used up by an election, or by the entries that it has to catch up on.
 _RELEASES_MAX: Final = 3
 
 
 def despite_full_disks(client: AdminClient, withdraw: Callable[[], T]) -> T:
-    """Make a call that may be repeated. If it fails while nodes have full disks, let them give up ballast, and repeat it.
+    """Call the idempotent `withdraw`. If it fails while disks are full, make the nodes release ballast, and retry.
 
-    The leader cannot do that for them: a cluster whose logs are full has no leader."""
+    The leader cannot trigger this, because a cluster whose logs are full has no leader.
+    """
     for _ in range(_RELEASES_MAX):
         try:
             return withdraw()
@@ -38,7 +39,8 @@ def despite_full_disks(client: AdminClient, withdraw: Callable[[], T]) -> T:
 
 def _release_ballast(client: AdminClient) -> bool:
     """Ask the nodes of all Raft groups to make room. Returns whether any had a full disk."""
-    addresses, was_full = list[str](), False
+    addresses: list[str] = []
+    was_full = False
     with suppress(ClientError):
         addresses += [member.admin or client.addresses[0] for member in client.members().members]
         addresses += [address for group in client.copied_groups().groups for address in group.admin]
@@ -48,9 +50,11 @@ def _release_ballast(client: AdminClient) -> bool:
     return was_full
 
 
-def warn_unless_copied(client: AdminClient, what: str, volume: str = "") -> None:
-    """Wait a moment for the backups and the mirrors to get a change, and warn of those that lack it. `what`: the change, for
-    the user. `volume`: the one that was changed, if any."""
+def warn_unless_copied(client: AdminClient, change: str, volume: str = "") -> None:
+    """Wait briefly for the backups and mirrors to receive a change, and warn about those that have not.
+
+    `change` describes it for the user. `volume` names the changed volume, if any.
+    """
     deadline_s = time.monotonic() + COPIED_S
     try:
         group = client.of_volume(volume) if volume else client
@@ -60,22 +64,22 @@ def warn_unless_copied(client: AdminClient, what: str, volume: str = "") -> None
             missing = group.missing_copies(missing.index)
     except ClientError as error:  # the caller may have revoked its own role
         if error.errno != errno.EROFS:  # a mirror has no copies of its own
-            say(f"warning: cannot tell whether {what} is backed up yet: {error}. Check `keelfs status`")
+            say(f"warning: cannot tell whether {change} is backed up yet: {error}. Check `keelfs status`")
         return
     if missing.backups:
         say(
-            f"warning: {what} is in effect, but not backed up yet, so a restore would undo it. See why with `keelfs status`. "
-            "If the cluster is restored before its backups have caught up, repeat this command"
+            f"warning: {change} is in effect, but not backed up yet, so a restore would undo it. See why with "
+            "`keelfs status`. If the cluster is restored before its backups have caught up, repeat this command"
         )
     for address in dict.fromkeys(missing.mirrors):
         say(
-            f"warning: {f'the mirror at {address}' if address else 'a mirror'} has not confirmed {what} yet, and may still "
+            f"warning: {f'the mirror at {address}' if address else 'a mirror'} has not confirmed {change} yet, and may still "
             "allow the old access. See `keelfs mirror list`. If it is promoted before it has caught up, repeat this command"
         )
 
 
 def undone_warning(since: str) -> str:
-    """The warning of a command that takes a cluster back to an older state. `since` says from when on changes are lost."""
+    """Return the warning for a command that reverts a cluster to an older state. `since` describes when the loss begins."""
     return (
         f"warning: access that was withdrawn {since} may be back. Check `keelfs grant list`, and repeat such revocations of "
         "grants and tokens, key rotations and changes of permissions"

@@ -1,6 +1,6 @@
 """Stops what `keelfs up` or `keelfs server` runs in a directory.
 
-Processes are found by the files that they have locked, so a reused process number does no harm. The mount and the servers of an
+Processes are found by the files that they have locked, so a reused process ID does no harm. The mount and the servers of an
 `up` that was killed are stopped as well.
 """
 
@@ -23,49 +23,55 @@ from keelfs.config.target import MountTableEntry, keelfs_mounts
 
 
 def stop(directory: Path) -> list[str]:
-    """Stop everything and wait. Returns descriptions of what was stopped. Raises ClientError, also for other directories."""
+    """Stop everything that runs in `directory`, wait for it, and return descriptions of what was stopped.
+
+    Raises ClientError on failure, or if the directory does not belong to `keelfs up` or a server.
+    """
     plan = local_plan.load(directory)
-    places = [plan.data(node) for node in plan.nodes] if plan is not None else [directory, directory / META]
-    locks = {place: group_directory.lock(place) for place in places}
+    data_dirs = [plan.data(node) for node in plan.nodes] if plan is not None else [directory, directory / META]
+    locks = {path: group_directory.lock(path) for path in data_dirs}
     if plan is None and not any(lock.exists() for lock in locks.values()):
         raise ClientError(f"{directory} is not a directory of 'keelfs up' or 'keelfs server'", exit_code=ExitCode.USAGE)
     for lock in (directory / "up.lock", *locks.values()):
         require_own_lock(lock)
-    ended = []
+    stopped = []
     supervisor = holder(directory / "up.lock")
-    own = _children(supervisor) if supervisor is not None else ()
-    serves = any(holder(lock) is not None for lock in locks.values())  # if not, another cluster may have the ports
-    is_copy = not serves and local_plan.is_copy(directory)  # then the mounts with its URL belong to the original
+    supervised = _children(supervisor) if supervisor is not None else ()
+    is_serving = any(holder(lock) is not None for lock in locks.values())  # if not, another cluster may have the ports
+    is_copy = not is_serving and local_plan.is_copy(directory)  # then the mounts with its URL belong to the original
     url = None if plan is None or is_copy else VolumeUrl.parse(plan.url)
-    mountpoints = [mount.mountpoint for mount in keelfs_mounts() if url is not None and _is_of(mount, url, or_other=serves)]
+    mountpoints = [
+        mount.mountpoint for mount in keelfs_mounts() if url is not None and _is_mount_of(mount, url, any_volume=is_serving)
+    ]
     mounts = {mountpoint: MountRecord(mountpoint).pid() for mountpoint in mountpoints}
     for mountpoint, pid in mounts.items():
-        if pid is not None:  # `up` would detach its mount together with them
+        if pid is not None:  # `up` would detach the inner mounts together with its own
             _require_nothing_inside(mountpoint, mountpoints)
-    for mountpoint, pid in mounts.items():  # first: if one is in use, its programs would hang without the server
-        if pid not in own:
+    # Unmount before stopping the servers, or programs that use a mount would hang.
+    for mountpoint, pid in mounts.items():
+        if pid not in supervised:
             unmount_and_store(mountpoint)
-        ended.append(f"the mount on {mountpoint}")
+        stopped.append(f"the mount on {mountpoint}")
     if supervisor is not None:
         end([directory / "up.lock"])
-        ended.append("keelfs up and what it has started")
-    servers = [place for place, lock in locks.items() if holder(lock) is not None]
+        stopped.append("keelfs up and what it has started")
+    servers = [path for path, lock in locks.items() if holder(lock) is not None]
     end(map(group_directory.lock, servers))
-    left = [place for data in places for place in local_plan.group_servers(data)]  # by a killed server
-    end(map(group_directory.lock, left))
-    if supervisor is None:  # otherwise they are among what it has started, even if one has outlasted it by a moment
-        ended += [f"the server in {place}" for place in (*servers, *left)]
+    orphans = [path for data in data_dirs for path in local_plan.group_servers(data)]  # left behind by a killed server
+    end(map(group_directory.lock, orphans))
+    if supervisor is None:  # otherwise they are reported as part of `keelfs up`, even if they briefly outlived it
+        stopped += [f"the server in {path}" for path in (*servers, *orphans)]
     for mountpoint, pid in mounts.items():
         if pid is not None:
             require_clean_end(pid, mountpoint)
-    return ended
+    return stopped
 
 
-def _require_nothing_inside(mountpoint: Path, ending: Sequence[Path]) -> None:
-    """Raise ClientError if a file system that is not `ending` is mounted inside this one. A tmpfs would lose its files."""
+def _require_nothing_inside(mountpoint: Path, unmounting: Sequence[Path]) -> None:
+    """Raise ClientError if a mount that is not in `unmounting` lies below `mountpoint`. A tmpfs would lose its files."""
     for mount in mount_table.mounts():
         inner = Path(mount.path)
-        if inner.is_relative_to(mountpoint) and inner not in ending:
+        if inner.is_relative_to(mountpoint) and inner not in unmounting:
             raise ClientError(f"nothing was stopped, because {inner} is mounted inside {mountpoint}; unmount it first")
 
 
@@ -75,10 +81,10 @@ def _children(process: int) -> Sequence[int]:
     return ()
 
 
-def _is_of(mount: MountTableEntry, volume: VolumeUrl, *, or_other: bool) -> bool:
-    """Whether the mount belongs to this volume, `or_other` one of its servers. Its source need not be a URL."""
+def _is_mount_of(mount: MountTableEntry, volume: VolumeUrl, *, any_volume: bool) -> bool:
+    """Return whether this is a mount of `volume`, or with `any_volume` of any volume on the same servers."""
     try:
         url = VolumeUrl.parse(mount.source)
     except ClientError:
         return False
-    return (or_other or url.volume == volume.volume) and set(url.addresses) <= set(volume.addresses)
+    return (any_volume or url.volume == volume.volume) and set(url.addresses) <= set(volume.addresses)

@@ -1,10 +1,10 @@
 """Runs a single server or a whole cluster, and a mount, as child processes: `keelfs up` and `keelfs demo`.
 
 Starting is idempotent: it keeps what an interrupted start has done, and does the rest. Rules:
-- A server that exits is reported. It is restarted only on request, so that users can observe the loss of a node; and with
+- A server that exits is reported. It is restarted only on request, so that users can observe the loss of a node. Restarts use
   backoff, so that a server that cannot start does not fill the disk with its errors.
-- A single server ends with its mount. A cluster continues.
-- When this process ends, it stops the mount first, then all servers together. stopping.py ends what SIGKILL leaves behind.
+- A single server stops when its mount exits. A cluster keeps running.
+- When this process exits, it stops the mount first, then all servers together. stopping.py cleans up after a SIGKILL.
 """
 
 from __future__ import annotations
@@ -43,35 +43,38 @@ from keelfs.protos.referral import PORTS
 LEADER_S: Final = 30.0
 JOIN_S: Final = 60.0
 _POLL_S: Final = 0.1
-_LOOK_S: Final = 1.0
+_EXTERNAL_POLL_S: Final = 1.0
 _RESTART: Final = RetryPolicy(1.0, 30.0)
 _SETTLED_S: Final = 60.0  # a node that has run for this long restarts after the shortest delay
 
 
 class Supervisor:
-    """Owns the children; leaving the context stops them. `remarks`: what the start has told that the user must not miss."""
+    """Owns the child processes, and stops them when its context exits. `remarks` collects important startup messages."""
 
     def __init__(
         self,
         plan: LocalPlan,
         mountpoint: Path | None,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
         *,
         restart: bool = False,
         metrics: Address | None = None,
         server_options: Iterable[str] = (),
         raft_groups: int = 1,
     ) -> None:
-        """`metrics`: where the first node serves them. The others use the next ports. `raft_groups`: at least so many."""
+        """`metrics` is the first node's metrics address; the other nodes use the following ports.
+
+        `raft_groups` is the minimum number of Raft groups.
+        """
         self._raft_groups = raft_groups
         self._metrics = metrics
         self._server_options = list(server_options)
         self.plan = plan
         self.mountpoint = mountpoint
-        self._tell = tell
+        self._notify = notify
         self.remarks: list[str] = []
         self._restart = restart
-        self._owns = False  # True once this process has started the servers
+        self._owns_servers = False  # True once this process has started the servers
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
         self._mount: subprocess.Popen[bytes] | None = None
         self._started_at: dict[str, float] = {}
@@ -83,21 +86,22 @@ class Supervisor:
     def start(self, store: str = "", **settings: str) -> None:
         """Start the servers, create the volume if it is missing, and mount it. Raises ClientError.
 
-        `store`: the object store of a new volume; empty = in the directory. `settings`: of the volume, also of an existing one.
+        `store` is the object store for a new volume; if empty, the objects go into the plan's directory. `settings` are applied
+        to the volume even if it already exists.
         """
         self.start_servers()
         with self.admin() as client:
             if self._has_groups():
                 groups.add_up_to(client, self._raft_groups)
                 try:
-                    groups.await_nodes(client, JOIN_S, self._tell)
-                except ClientError as error:  # the volumes of the other groups work
+                    groups.await_nodes(client, JOIN_S, self._notify)
+                except ClientError as error:  # not fatal, because the volumes of the other groups still work
                     self._remark(f"warning: {error}")
             self._require_volume(client, store, settings)
         self.start_mount()
 
     def _remark(self, text: str) -> None:
-        self._tell(text)
+        self._notify(text)
         self.remarks.append(text)
 
     def _has_groups(self) -> bool:
@@ -113,11 +117,11 @@ class Supervisor:
     def start_servers(self) -> None:
         """Start the servers, and wait until they accept changes. Raises ClientError."""
         plan = self.plan
-        left = local_plan.running(plan)
-        if left:
-            names = ", ".join(f"{name} (process {pid})" for name, pid in left.items())
+        leftovers = local_plan.running(plan)
+        if leftovers:
+            names = ", ".join(f"{name} (process {pid})" for name, pid in leftovers.items())
             raise ClientError(f"{names} still run from an earlier start; stop them with: {command('down', plan.directory)}")
-        self._owns = True
+        self._owns_servers = True
         if plan.single:
             self._start_nodes(plan.nodes)
         else:
@@ -129,50 +133,53 @@ class Supervisor:
         files = plan.client_tls
         note = own_certificates.Note(str(files.ca), str(files.cert), str(files.key))
         own_certificates.remember((address for node in plan.nodes for address in (node.listen, node.admin)), note)
-        known = [node for node in plan.nodes if is_node(plan.data(node))]
-        if not known:
+        existing = [node for node in plan.nodes if is_node(plan.data(node))]
+        if not existing:
             found(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
-            known = [plan.nodes[0]]
-        self._start_nodes(known)
+            existing = [plan.nodes[0]]
+        self._start_nodes(existing)
         with self.admin() as client:
             self._await_leader(client)
-            self._complete(client, known)
+            self._complete(client, existing)
 
     def _require_volume(self, client: AdminClient, store: str, settings: dict[str, str]) -> None:
-        """Create the volume, or update its settings. Raises ClientError if it exists with another store than requested."""
+        """Create the volume, or update its settings. Raises ClientError if it exists with a different store than requested."""
         former = find_volume(client, VOLUME)
-        has = store if former is None else VolumeSettings.parse(former.settings_json).store_url
-        if store not in ("", has):
+        store_url = store if former is None else VolumeSettings.parse(former.settings_json).store_url
+        if store not in ("", store_url):
             raise ClientError(
-                f"the volume in {self.plan.directory} has its data in {has}. Start it without --store, then move the data "
-                f"with: {command('volume', 'set', self.plan.url, '--store', store)}",
+                f"the volume in {self.plan.directory} has its data in {store_url}. Start it without --store, then move "
+                f"the data with: {command('volume', 'set', self.plan.url, '--store', store)}",
                 exit_code=ExitCode.USAGE,
             )
-        if not has:
-            make_directory(objects := self.plan.directory / "objects")
-            has = f"file://{objects}"
-        set_up_volume(client, VOLUME, former, {"store": has, "trash_days": TRASH_DAYS, **settings}, self._remark)
+        if not store_url:
+            objects = self.plan.directory / "objects"
+            make_directory(objects)
+            store_url = f"file://{objects}"
+        set_up_volume(client, VOLUME, former, {"store": store_url, "trash_days": TRASH_DAYS, **settings}, self._remark)
         if former is not None and settings:
             client.set_volume(VOLUME, json.dumps(settings))
 
     def _start_nodes(self, nodes: Iterable[LocalNode]) -> None:
-        """Start all nodes at once, because one alone may have to wait for the others. If a majority starts, the others are only
-        reported."""
-        wanted = list(nodes)
-        with ThreadPoolExecutor(len(wanted) or 1, "start") as pool:
-            results = list(pool.map(self._try_node, wanted))
-        failures = {node.name: error for node, error in zip(wanted, results, strict=True) if error is not None}
+        """Start the nodes in parallel, because a node may have to wait for the others.
+
+        If a majority is running, failures are only reported.
+        """
+        to_start = list(nodes)
+        with ThreadPoolExecutor(len(to_start) or 1, "start") as pool:
+            results = list(pool.map(self._try_node, to_start))
+        failures = {node.name: error for node, error in zip(to_start, results, strict=True) if error is not None}
         if failures and len(self._nodes) < len(self.plan.nodes) // 2 + 1:
             raise next(iter(failures.values()))
         for name, error in failures.items():
-            self._tell(f"{name} does not start: {error}")
+            self._notify(f"{name} does not start: {error}")
 
     def _try_node(self, node: LocalNode) -> ClientError | None:
         plan = self.plan
-        arguments = ["server", *self._place_of(node), *self._server_options]
+        arguments = ["server", *self._node_arguments(node), *self._server_options]
         if self._metrics is not None:
             offset = plan.nodes.index(node)
-            if offset >= PORTS and self._has_groups():  # the other groups of the first nodes have the next ports
+            if offset >= PORTS and self._has_groups():  # skip the ports that the first nodes use for their other groups
                 offset += PORTS * (GROUPS_MAX - 1)
             arguments += ["--metrics", str(Address(self._metrics.host, self._metrics.port + offset))]
         try:
@@ -183,29 +190,29 @@ class Supervisor:
         self._started_at[node.name] = time.monotonic()
         return None
 
-    def _place_of(self, node: LocalNode) -> list[str]:
+    def _node_arguments(self, node: LocalNode) -> list[str]:
         """The arguments that locate a node. A single server needs its address too, which its data directory lacks."""
         return ["--data", str(self.plan.data(node)), *(("--listen", node.listen) if self.plan.single else ())]
 
     def _await_leader(self, client: AdminClient) -> None:
-        until = time.monotonic() + LEADER_S
+        deadline_s = time.monotonic() + LEADER_S
         while not client.members().leader:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline_s:
                 raise ClientError(
                     f"the cluster has no leader after {LEADER_S:g} s; see {self.plan.directory}/n*.log",
                     exit_code=ExitCode.UNAVAILABLE,
                 )
             time.sleep(_POLL_S)
 
-    def _complete(self, client: AdminClient, known: list[LocalNode]) -> None:
+    def _complete(self, client: AdminClient, existing: list[LocalNode]) -> None:
         """Add the nodes that are not members yet, and promote all learners to voters."""
         plan = self.plan
-        fresh = [node for node in plan.nodes if node not in known]
+        new_nodes = [node for node in plan.nodes if node not in existing]
         members = client.members()
         for node in plan.nodes:
-            if node in fresh or joining.find(members, node.name) is None:
+            if node in new_nodes or joining.find(members, node.name) is None:
                 joining.add(client, plan.data(node), plan.settings(node))
-        self._start_nodes(fresh)
+        self._start_nodes(new_nodes)
         for node in plan.nodes:
             if node.name in self._nodes:
                 joining.promote(client, node.name, JOIN_S)
@@ -224,7 +231,8 @@ class Supervisor:
         def start() -> None:
             self._mount = spawn(arguments, self.plan.directory / "mount.log", env)
 
-        # A signal interrupts only the main thread. There it would leave a starting mount that `stop` does not know.
+        # Spawn in a thread. A signal could interrupt the main thread mid-start, and leave a mount that `stop` does not know
+        # about.
         with ThreadPoolExecutor(1, "start") as pool:
             pool.submit(start).result()
 
@@ -233,21 +241,22 @@ class Supervisor:
     def run(self) -> int:
         """Wait for a signal, or until there is nothing left to run, and return the exit code. Nodes that were started by hand
         count too."""
-        mount = self._mount if self.plan.single else None  # it outlasts the server, which may be started again by hand
+        # The mount may outlive its server, which the user can restart by hand.
+        mount = self._mount if self.plan.single else None
         while mount is not None or self._nodes or self._due_at or local_plan.running(self.plan):
-            ended = self._await_end()
+            exited = self._wait_for_exits()
             if mount is not None and mount.returncode is not None:
                 return mount.returncode
-            for name in ended:
-                self._ended(name)
+            for name in exited:
+                self._on_exit(name)
             self._start_due()
-        self._tell("all nodes have ended")
+        self._notify("all nodes have exited")
         return ExitCode.FAILURE
 
-    def _await_end(self) -> list[str]:
-        """The children that have ended, after a wait of limited length."""
+    def _wait_for_exits(self) -> list[str]:
+        """Wait for a child to exit or a timer to expire, and return the names of the exited children ("" for the mount)."""
         children = {**self._nodes, **({"": self._mount} if self._mount is not None else {})}
-        timeout_s = None if self._nodes else _LOOK_S
+        timeout_s = None if self._nodes else _EXTERNAL_POLL_S
         if self._due_at:
             timeout_s = max(min(self._due_at.values()) - time.monotonic(), 0.0)
         with contextlib.ExitStack() as stack:
@@ -261,22 +270,23 @@ class Supervisor:
                 select.select(list(fds), [], [], timeout_s)
         return [name for name, child in children.items() if child.poll() is not None]
 
-    def _ended(self, name: str) -> None:
+    def _on_exit(self, name: str) -> None:
         if not name:
             assert self._mount is not None
             code, self._mount = self._mount.returncode, None
-            self._tell(f"the mount has ended{_how(code)}; the cluster continues")
+            self._notify(f"the mount has exited{_exit_text(code)}; the cluster continues")
             return
         child = self._nodes.pop(name)
-        alive = f"{len(local_plan.running(self.plan))} of {len(self.plan.nodes)} nodes run"
+        alive = f"{len(local_plan.running(self.plan))} of {len(self.plan.nodes)} nodes are running"
         if self._restart:
             if time.monotonic() - self._started_at[name] > _SETTLED_S:
                 self._backoffs.pop(name, None)
             delay = self._restart_later(name)
-            self._tell(f"{name} has ended{_how(child.returncode)}; {alive}. It restarts in {delay:g} s")
+            self._notify(f"{name} has exited{_exit_text(child.returncode)}; {alive}. It restarts in {delay:g} s")
         else:
-            place = self._place_of(next(node for node in self.plan.nodes if node.name == name))
-            self._tell(f"{name} has ended{_how(child.returncode)}; {alive}. Start it with: {command('server', '-d', *place)}")
+            arguments = self._node_arguments(next(node for node in self.plan.nodes if node.name == name))
+            start = command("server", "-d", *arguments)
+            self._notify(f"{name} has exited{_exit_text(child.returncode)}; {alive}. Start it with: {start}")
 
     def _restart_later(self, name: str) -> float:
         """Schedule a restart, and return its delay, which doubles each time."""
@@ -290,17 +300,17 @@ class Supervisor:
             if self._due_at.get(node.name, now + 1) <= now:
                 del self._due_at[node.name]
                 if (error := self._try_node(node)) is not None:
-                    self._tell(f"{node.name} does not start: {error}")
+                    self._notify(f"{node.name} does not start: {error}")
                     self._restart_later(node.name)
                 else:
-                    self._tell(f"{node.name} runs again")
+                    self._notify(f"{node.name} has restarted")
 
     def pids(self) -> list[int]:
-        """The processes of the nodes and of the mount."""
+        """The process IDs of the nodes and of the mount."""
         children = [*self._nodes.values(), *([self._mount] if self._mount is not None else [])]
         return [child.pid for child in children]
 
-    # --- ending
+    # --- stopping
 
     def stop(self) -> None:
         """Stop the mount, then all nodes at once."""
@@ -312,25 +322,26 @@ class Supervisor:
                 child.send_signal(signal.SIGTERM)
         for child in nodes.values():
             stop_child(child)
-        if self._owns:
-            places = [self.plan.data(node) for node in self.plan.nodes]
-            end(map(group_directory.lock, places))  # nodes that were started by hand
-            end(group_directory.lock(place) for data in places for place in local_plan.group_servers(data))
+        if self._owns_servers:
+            data_dirs = [self.plan.data(node) for node in self.plan.nodes]
+            end(map(group_directory.lock, data_dirs))  # nodes that were started by hand
+            end(group_directory.lock(path) for data in data_dirs for path in local_plan.group_servers(data))
 
     def __enter__(self) -> Self:
         signal.signal(signal.SIGTERM, interrupt)
         return self
 
     def __exit__(self, *_: object) -> None:
-        # If a second `keelfs down` ended this process, it would then stop the servers under a mount that still stores data.
-        before = signal.signal(signal.SIGTERM, lambda *_: None)
+        # Ignore SIGTERM while stopping. Otherwise a second `keelfs down` would kill this process, and then stop the servers
+        # while the mount is still storing data.
+        old_handler = signal.signal(signal.SIGTERM, lambda *_: None)
         try:
             self.stop()
         finally:
-            signal.signal(signal.SIGTERM, before)
+            signal.signal(signal.SIGTERM, old_handler)
 
 
-def _how(code: int) -> str:
+def _exit_text(code: int) -> str:
     if code < 0:
         return f" (killed by {signal.Signals(-code).name})"
     return f" (exit code {code})" if code else ""

@@ -1,1 +1,1 @@
-"""Object stores as a whole: who owns one, what in it is garbage, and copies from one to another."""
+"""Operations on whole object stores: ownership, garbage collection, and copying between stores."""

@@ -1,6 +1,6 @@
 """Sets up a cluster's backups, and keeps their recovery keys in files.
 
-A key's file is durable before the cluster learns the key. So no backup exists whose key nobody has.
+A key's file is made durable before the cluster receives the key, so that no backup is ever written with an unsaved key.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from keelfs.protos import admin_pb2
 
 
 def usual_file(key_name: str) -> Path:
-    """Where this user keeps the recovery key with this ID, unless a command is told otherwise."""
+    """Return this user's default file for the recovery key with this ID."""
     return Path(settings().recovery_dir or own_certificates.authority().with_name("recovery")) / f"{key_name}.key"
 
 
 def read_key(key_name: str, file: Path | None) -> bytes:
-    """The recovery key with this ID, from `file` or else from its usual place. Raises KeyUnusable."""
+    """Read the recovery key with this ID from `file`, or else from its default file. Raises KeyUnusable."""
     if file is None and not os.path.exists(usual_file(key_name)):
         raise KeyUnusable(
             f"these backups need the recovery key {key_name}, which is not in {usual_file(key_name).parent}. `keelfs format` "
@@ -48,7 +48,7 @@ def key_text(key: bytes) -> str:
 
 
 def save_key(key: bytes, file: Path | None) -> Path:
-    """Write a key durably to `file` or else to its usual place, unless it is there. Returns the file. Raises ClientError."""
+    """Write a key durably to `file` or its default file, unless it is already there. Returns the path. Raises ClientError."""
     path = file or usual_file(key_id(key))
     try:
         if os.path.lexists(path):
@@ -66,52 +66,58 @@ def save_key(key: bytes, file: Path | None) -> Path:
 def change(
     client: AdminClient, store: str, key: bytes, say: Callable[[str], None], *, unless_set: bool = False
 ) -> admin_pb2.SetBackupsReply:
-    """Set the store and the key of the backups, or turn them off with empty ones. Name the archive in the volumes' ownership
-    records, and say what has become of the former one. Raises ClientError."""
-    before, now = client.backup_settings(), client.set_backups(store, key, unless_set=unless_set)
-    if before.archive not in ("", now.archive) and not now.former_archive_ended:
+    """Set the store and the key of the backups; empty values turn backups off.
+
+    Also records the archive in the volumes' ownership records, and reports what happened to the previous archive. Raises
+    ClientError.
+    """
+    before = client.backup_settings()
+    after = client.set_backups(store, key, unless_set=unless_set)
+    if before.archive not in ("", after.archive) and not after.former_archive_ended:
         say(f"warning: cannot mark the former backups as ended: {before.store} is unavailable, or another cluster writes them")
         say(f"they get no more changes from this cluster, so do not mistake {before.archive} for its latest backups")
-    elif before.archive not in ("", now.archive):
+    elif before.archive not in ("", after.archive):
         delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
         say(f"the former backups get no more changes, and lose their data as it ages. Delete them with: {delete_old}")
-    if now.groups_behind:
-        behind = ", ".join(map(str, now.groups_behind))
+    if after.groups_behind:
+        behind = ", ".join(map(str, after.groups_behind))
         say(f"warning: these Raft groups do not answer, and follow when they are back: {behind}")
     try:
         failures = store_owner.update_records(client)
     except ClientError as error:
         failures = [str(error)]
-    if failures and now.archive:
+    if failures and after.archive:
         more = f", and {len(failures) - 1} more" if failures[1:] else ""
-        why = "a store does not name these backups yet; run `keelfs volume claim URL` where it can be reached"
-        say(f"warning: {why} ({failures[0]}{more})")
-    return now
+        message = "a store does not name these backups yet; run `keelfs volume claim URL` where it can be reached"
+        say(f"warning: {message} ({failures[0]}{more})")
+    return after
 
 
 def set_up(
     client: AdminClient, store: str, file: Path | None, say: Callable[[str], None], *, unless_set: bool = False
 ) -> admin_pb2.SetBackupsReply:
-    """Make the cluster write its backups to `store`, and tell the user what to keep. The key is that in `file` if it exists,
-    else the cluster's present one, else a new one. Raises ClientError."""
-    is_given = file is not None and os.path.lexists(file)
-    present = client.backup_settings().secret
-    key = KeySource(os.fspath(file)).read()[0] if file is not None and is_given else present or new_key()
+    """Make the cluster write its backups to `store`, and tell the user which key file to keep.
+
+    Uses the key in `file` if that exists, or else the cluster's current key, or else a new key. Raises ClientError.
+    """
+    file_exists = file is not None and os.path.lexists(file)
+    current_key = client.backup_settings().secret
+    key = KeySource(os.fspath(file)).read()[0] if file is not None and file_exists else current_key or new_key()
     path = save_key(key, file)
     try:
-        made = change(client, store, key, say, unless_set=unless_set)
+        reply = change(client, store, key, say, unless_set=unless_set)
     except ClientError as error:
-        if error.errno and error.exit_code != ExitCode.UNAVAILABLE and not (is_given or present):
-            path.unlink()  # the cluster has refused, and so has never used it
+        if error.errno and error.exit_code != ExitCode.UNAVAILABLE and not (file_exists or current_key):
+            path.unlink()  # the cluster refused the change, so the new key was never used
         raise
-    if made.secret == key:
-        if file is not None and present and not is_given:  # somebody may have mistyped the name of a new key's file
+    if reply.secret == key:
+        if file is not None and current_key and not file_exists:  # the user may have mistyped the name of a new key's file
             say(f"{file} did not exist, so it now has the cluster's present recovery key; the key has not changed")
-        say(f"the cluster's backups go to {made.store}")
+        say(f"the cluster's backups go to {reply.store}")
         say(f"a restore needs the recovery key {path}; keep a copy of it away from the servers and the store")
-    elif not (is_given or present):  # another command was first
+    elif not (file_exists or current_key):  # another command set up the backups first, so the new key is unused
         path.unlink()
-    return made
+    return reply
 
 
 def set_up_unless_set(client: AdminClient, store: str, say: Callable[[str], None]) -> None:

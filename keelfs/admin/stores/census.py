@@ -1,7 +1,7 @@
-"""Finds out whether work that visits the Raft groups one after the other has met every volume.
+"""Detects whether a task that visits the Raft groups one by one has missed a volume.
 
-A volume that moves meanwhile can escape it. The groups of a mirror also follow their source at different speeds, so for a long
-time none of them may have a volume. So the caller takes a census before the work and after it, and compares the two.
+A volume that moves during the task can be missed. Also, the groups of a mirror follow their source at different speeds, so a
+moving volume may be in none of them for a long time. The caller takes a census before and after the task, and compares them.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ if TYPE_CHECKING:
 
 
 class Census(NamedTuple):
-    """The volumes of all groups. `astray`: the names of those that are not in exactly one group."""
+    """The volumes of all groups. `astray` names the volumes that are not in exactly one group."""
 
     volumes: list[admin_pb2.Volume]
     astray: set[str]
 
 
 def take(clients: Mapping[int, AdminClient]) -> Census:
-    """List the volumes of all groups. `clients` has one for each group, and starts with the first. Raises ClientError."""
+    """List the volumes of all groups. `clients` has a client per group, starting with the first. Raises ClientError."""
     lists = [client.own_list() for client in clients.values()]
-    found: dict[str, admin_pb2.Volume] = {}
-    astray = {name for one in lists for name in one.unlisted}
-    for volume in [volume for one in lists for volume in one.volumes if not volume.outdated]:
-        if found.setdefault(volume.name, volume) is not volume:
+    by_name: dict[str, admin_pb2.Volume] = {}
+    astray = {name for listing in lists for name in listing.unlisted}
+    for volume in [volume for listing in lists for volume in listing.volumes if not volume.outdated]:
+        if by_name.setdefault(volume.name, volume) is not volume:
             astray.add(volume.name)
-    return Census(list(found.values()), astray | ({name for one in lists for name in one.placed} - found.keys()))
+    return Census(list(by_name.values()), astray | ({name for listing in lists for name in listing.placed} - by_name.keys()))
 
 
 def unrest(before: Census, after: Census) -> str:
-    """Why the work between the two may have missed a volume; empty if it has not."""
-    places = {one.id: (one.group, one.moves) for one in before.volumes}
-    moved = {one.name for one in after.volumes if places.get(one.id) not in (None, (one.group, one.moves))}
+    """Return why a task that ran between the two censuses may have missed a volume, or "" if it cannot have."""
+    locations = {volume.id: (volume.group, volume.moves) for volume in before.volumes}
+    moved = {volume.name for volume in after.volumes if locations.get(volume.id) not in (None, (volume.group, volume.moves))}
     names = before.astray | after.astray | moved
     return f"volume {min(names)} was not at rest in one Raft group" if names else ""

@@ -1,4 +1,4 @@
-"""`keelfs gc`: what it needs of the metadata, checked to be whole, and the listing of a store by several processes."""
+"""Support for `keelfs gc`: collects the complete set of slices in use, and lists a store with several processes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ _PARTS_MAX: Final = 256
 
 
 def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
-    """Merge all parts of the answer. Raises ClientError if one is missing, because its objects would look like garbage."""
+    """Merge the pieces of a SlicesInUse reply.
+
+    Raises ClientError if a piece is missing, because its objects would look like garbage.
+    """
     used, pending = SliceSet(), SliceSet()
     allocated: list[tuple[int, int]] = []
     state: tuple[int, int] | None = None
@@ -49,30 +52,33 @@ def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
 def find(
     url: str, prefix: str, metadata: Needed, before_s: float, processes: Processes, file: IO[str], steps: SavedSteps = UNSAVED
 ) -> GarbageReport:
-    """Classify the objects of the store at `url`, which this process must not have used yet. The empty `file` gets the leaked
-    objects. Each range of keys is a step. Its result stays true, because a leaked object is never needed again. Raises
-    ClientError, OSError."""
+    """Classify the objects of the store at `url`, which this process must not have used yet.
+
+    Leaked objects are written to `file`, which must be empty. Each key range is a resumable step. A saved result stays valid,
+    because a leaked object is never needed again. Raises ClientError and OSError.
+    """
 
     def survey(part: Keys) -> Iterator[Tally]:
         with store_errors(*FAILED), closing(open_store(url)) as store:
             yield from garbage.survey(store, prefix, metadata, before_s, part)
 
-    can_seek = not url.startswith("az:")  # there, each range would be listed from the first key on
-    divide = partial(garbage.divided, prefix, metadata, _PARTS_MAX if can_seek else 1)
-    parts = [Keys(*one) for one in steps.once(f"ranges-{metadata.origin}", divide)]
+    can_seek = not url.startswith("az:")  # on Azure, each range would be listed from the very first key
+    divide = partial(garbage.split_keys, prefix, metadata, _PARTS_MAX if can_seek else 1)
+    parts = [Keys(*bounds) for bounds in steps.once(f"ranges-{metadata.origin}", divide)]
 
-    def step(at: int) -> Iterator[Tally]:
-        return steps.once(f"listing-{metadata.origin}-{at}", partial(survey, parts[at]))
+    def step(index: int) -> Iterator[Tally]:
+        return steps.once(f"listing-{metadata.origin}-{index}", partial(survey, parts[index]))
 
-    return garbage.added_up(processes.map("listing", step, range(len(parts))), LeakedFile(file))
+    return garbage.sum_tallies(processes.map("listing", step, range(len(parts))), LeakedFile(file))
 
 
 def why_still_full(
     client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, report: GarbageReport, snapshot_bytes: int
 ) -> list[str]:
-    """Say what takes the space of a store that is still full after a collection; empty if it is not. Raises ClientError."""
-    settings, is_still_full = VolumeSettings.parse(volume.settings_json), False
-    with suppress(ObjectStoreError):  # the keys may allow only deletions
+    """Explain what uses the space if a store is still full after garbage collection, or else return []. Raises ClientError."""
+    settings = VolumeSettings.parse(volume.settings_json)
+    is_still_full = False
+    with suppress(ObjectStoreError):  # the credentials may only allow deletions
         is_still_full = is_full(store, settings.block_bytes)
     if not is_still_full:
         return []
@@ -87,7 +93,7 @@ def why_still_full(
         "unused but young; repeat this with --older-than 0s": report.counts[ObjectKind.YOUNG].bytes,
     }
     reasons = [f"{store.url} is still full; enlarge it, or free space in this volume or in others that share it"]
-    reasons += [f"{size_text(size)} are {where}" for where, size in sizes.items() if size]
+    reasons += [f"{size_text(size)} are {description}" for description, size in sizes.items() if size]
     if any(sharing.last_shared(store, prefix) for prefix in settings.objects(volume.name).owned()):
         reasons.append("old data stays for a copy of the volume, or for the backups of a lost cluster; delete those")
     if client.kept_for_backups(volume.name):
@@ -96,7 +102,7 @@ def why_still_full(
 
 
 class LeakedFile:
-    """Implements garbage.Leaked. Append all objects first."""
+    """A file-backed list of leaked objects. Implements garbage.Leaked. Do not append after iterating."""
 
     def __init__(self, file: IO[str]) -> None:
         self._file = file

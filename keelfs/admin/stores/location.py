@@ -1,4 +1,4 @@
-"""Where a store may be."""
+"""Checks that a store's location is allowed."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ def require_no_mount(store: str) -> None:
     if not is_local(store):
         return
     path = Path(os.path.realpath(unquote(urlsplit(store).path)))
-    below = mount_holding(path)
-    if below is not None and below.fstype == FS_TYPE:
+    mount = mount_holding(path)
+    if mount is not None and mount.fstype == FS_TYPE:
         raise ClientError(
-            f"{store} is on the KeelFS mount {below.path}. A volume cannot store its data on KeelFS; choose a directory on "
+            f"{store} is on the KeelFS mount {mount.path}. A volume cannot store its data on KeelFS; choose a directory on "
             "another file system, or a bucket",
             exit_code=ExitCode.USAGE,
         )

@@ -32,22 +32,25 @@ _LISTS: Final = "keelfs-mirror.prefixes/"
 
 
 def take_ownership(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: bool) -> None:
-    """Record `mirror` as the owner of the store. It is a name for users, and allows the same mirror to take the store again.
-    `volumes`: the source's. `adopt`: the store belonged to another cluster, which no longer exists. Raises ClientError."""
+    """Record `mirror` as the owner of the store. Raises ClientError.
+
+    `mirror` is a human-readable name, with which the same mirror can claim the store again. `volumes` are the source's volumes.
+    `adopt` takes the store over from a cluster that no longer exists.
+    """
     volumes = list(volumes)
     with store_errors("the mirror's store does not work"), closing(open_store(url)) as store:
         store.probe()
         for volume in volumes:
             _require_other(store, url, volume)
-        whose = _owner(store)
-        if whose is None and not adopt and any(info.key != NOTE for info in store.list("")):
+        owner = _owner(store)
+        if owner is None and not adopt and any(info.key != NOTE for info in store.list("")):
             raise ClientError(
                 f"{url} holds objects that are not a mirror's. Choose another bucket, prefix or directory. If the cluster "
                 "that wrote the objects no longer exists, --adopt uses them"
             )
-        if whose is not None and whose != mirror and not adopt:
+        if owner is not None and owner != mirror and not adopt:
             raise ClientError(
-                f"{url} is the store of another mirror ({whose}). If that mirror no longer exists, --adopt uses its objects"
+                f"{url} is the store of another mirror ({owner}). If that mirror no longer exists, --adopt uses its objects"
             )
         policies.require(url, {prefix for volume in volumes for prefix in store_owner.owned_prefixes(volume)}, say)
         for archive in sorted(store_owner.vacate(store, volumes)) if adopt else ():
@@ -64,10 +67,10 @@ def mark(store: ObjectStore, mirror: str) -> None:
 def _require_other(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> None:
     """Refuse a store that is the volume's own, or may be. Raises ClientError, ObjectStoreError."""
     for source in store_owner.store_urls(volume):
-        found = store_owner.compare(store, source, volume)
-        if found is Sameness.SAME:
+        sameness = store_owner.compare(store, source, volume)
+        if sameness is Sameness.SAME:
             raise ClientError(f"the source's data is in {url}; omit --store to use the same store", exit_code=ExitCode.USAGE)
-        if found is Sameness.UNKNOWN and store_owner.has_record(store, volume):
+        if sameness is Sameness.UNKNOWN and store_owner.has_record(store, volume):
             raise ClientError(
                 f"{url} may be the source's store under another address: it has objects of volume {volume.name}, and {source} "
                 "does not answer as that volume's store. Make that address work here, or choose an empty store for the mirror"
@@ -75,20 +78,22 @@ def _require_other(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> No
 
 
 def choose(client: AdminClient, only: Iterable[str]) -> tuple[str, ...]:
-    """Translate VOLUME and VOLUME/PATH, whose data a mirror is to copy, into the form of keelfs/core/cluster/chosen.py.
-    Raises ClientError."""
-    found = []
-    for one in only:
-        name, _, path = one.partition("/")
+    """Translate a mirror's VOLUME and VOLUME/PATH selections into the form of keelfs/core/cluster/chosen.py.
+
+    Raises ClientError.
+    """
+    choices = []
+    for spec in only:
+        name, _, path = spec.partition("/")
         volume = client.volume(name)
         if path.strip("/"):
             attr = Attr(client.inode_info(name, path=os.fsencode(path.strip("/"))).attr).fields
             if not stat.S_ISDIR(attr.mode):
-                raise ClientError(f"{one} is not a directory: choose volumes and directories", exit_code=ExitCode.USAGE)
-            found.append(f"{volume.name}/{attr.ino}")
+                raise ClientError(f"{spec} is not a directory: choose volumes and directories", exit_code=ExitCode.USAGE)
+            choices.append(f"{volume.name}/{attr.ino}")
         else:
-            found.append(volume.name)
-    return tuple(found)
+            choices.append(volume.name)
+    return tuple(choices)
 
 
 def require_none(store: ObjectStore) -> None:
@@ -99,14 +104,17 @@ def require_none(store: ObjectStore) -> None:
 
 
 def require_no_other(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> None:
-    """Check that no other cluster has left copies in a store that the owner of `volumes` is to keep as a mirror. Each of the
-    two could take the other's objects for those of destroyed volumes. Raises ClientError, ObjectStoreError."""
-    if (whose := _owner(store)) is None:
+    """Check that a store holds no copies of another mirror, before the owner of `volumes` keeps it as its mirror store.
+
+    Each of two mirrors could mistake the other's objects for those of destroyed volumes. Raises ClientError and
+    ObjectStoreError.
+    """
+    if (owner := _owner(store)) is None:
         return
     for prefix in prefixes(store).keys() - {prefix for volume in volumes for prefix in store_owner.owned_prefixes(volume)}:
         if ownership.read(store, prefix) is None and any(store.list(f"{prefix}/chunks/")):
             raise ClientError(
-                f"{store.url} has the copies of another mirror ({whose}) below {prefix}/, and two mirrors cannot share a "
+                f"{store.url} has the copies of another mirror ({owner}) below {prefix}/, and two mirrors cannot share a "
                 f"store. If that mirror no longer exists, or was this cluster, delete the object {NOTE} there"
             )
 
@@ -121,10 +129,11 @@ def prefixes(store: ObjectStore) -> dict[str, str]:
     return {prefix: url for info in list(store.list(_LISTS)) for prefix, url in (_read(store, info.key) or {}).items()}
 
 
-def note_prefixes(store: ObjectStore, group: int, held: Mapping[str, str]) -> None:
+def note_prefixes(store: ObjectStore, group: int, sources: Mapping[str, str]) -> None:
     """Add prefixes to the list of a Raft group. Raises ObjectStoreError."""
-    before = _read(store, key := f"{_LISTS}{group}") or {}
-    if (after := {**before, **held}) != before:
+    key = f"{_LISTS}{group}"
+    before = _read(store, key) or {}
+    if (after := {**before, **sources}) != before:
         store.put(key, (json.dumps(after).encode(),))
 
 
@@ -135,8 +144,8 @@ def has_list(store: ObjectStore, group: int) -> bool:
 
 def _owner(store: ObjectStore) -> str | None:
     """The mirror that owns the store; None if no mirror does."""
-    found = _read(store, NOTE)
-    return None if found is None else found.get("mirror", "")
+    note = _read(store, NOTE)
+    return None if note is None else note.get("mirror", "")
 
 
 def _read(store: ObjectStore, key: str) -> dict[str, str] | None:

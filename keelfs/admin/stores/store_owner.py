@@ -51,7 +51,7 @@ class Fate(enum.Enum):
 
 
 class Effort(enum.Enum):
-    """How the change of ownership was requested, and from which owners it may take objects."""
+    """How a change of ownership was requested. Each value is the set of owner states from which it may take objects."""
 
     UPDATE = frozenset[Fate]()
     BY_ITSELF = frozenset({Fate.GONE})
@@ -60,7 +60,7 @@ class Effort(enum.Enum):
 
 
 class Sameness(enum.Enum):
-    """Whether two addresses lead to one store."""
+    """Whether two addresses refer to the same store."""
 
     SAME = "same"
     OTHER = "other"
@@ -69,11 +69,13 @@ class Sameness(enum.Enum):
 
 class _Finding(NamedTuple):
     fate: Fate
-    why: str
-    doubt: str = ""  # why it could not be asked
+    message: str
+    doubt: str = ""  # why the owner could not be queried
 
 
-_FORCE: Final = "If it no longer exists, adopt its objects with --force (for an existing volume: 'keelfs volume claim --force')"
+_FORCE_ADVICE: Final = (
+    "If it no longer exists, adopt its objects with --force (for an existing volume: 'keelfs volume claim --force')"
+)
 _LIVES: Final = _Finding(
     Fate.LIVES, "That volume still exists. To adopt its objects, stop its cluster first; otherwise use other objects"
 )
@@ -90,38 +92,48 @@ def take_ownership(
     volume, and ObjectStoreError."""
     if volume.group:  # the caller may have an old copy, which a restored or promoted Raft group has kept
         client = client.of_volume(volume.name)
-        volume = now if (now := client.volume(volume.name)).id == volume.id else volume
+        current = client.volume(volume.name)
+        if current.id == volume.id:
+            volume = current
     if client.mirror_status().is_mirror:
         raise ClientError("this cluster is a mirror, and its source owns the objects; run the command there")
     owner = _record(client, volume)
     records = {prefix: ownership.read(store, prefix) for prefix in owned_prefixes(volume)}
     owner_id = OwnerId(owner.cluster, owner.volume)
-    foreign = {prefix: found for prefix, found in records.items() if found is not None and not found.has_id(owner_id)}
+    foreign = {prefix: record for prefix, record in records.items() if record is not None and not record.has_id(owner_id)}
     for prefix, former in foreign.items():
         _require_gone(former, prefix, store, effort)
-    own = VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
-    if used := [former.next_slice for prefix, former in foreign.items() if former.volume == owner.volume or prefix == own]:
-        # A fork of this state has written here, or a former volume of this name.
-        # The counter moves first, so that nothing is written below the new record.
-        raised = client.set_volume(volume.name, json.dumps({"slices_from": max(used) + distances.of_fork()}))
-        owner = replace(owner, next_slice=raised.next_slice)
-    for prefix, found in records.items():
-        if found is not None and prefix in foreign and found.archive:
-            _keep_for_backups(store, prefix, found, owner, volume)
-        if found is None or prefix in foreign:
+    own_prefix = VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
+    if counters := [
+        former.next_slice for prefix, former in foreign.items() if former.volume == owner.volume or prefix == own_prefix
+    ]:
+        # A fork of this state, or a former volume with this name, has written here. Raise the slice counter before writing the
+        # ownership record, so that the new owner cannot reuse those slice numbers.
+        updated = client.set_volume(volume.name, json.dumps({"slices_from": max(counters) + distances.of_fork()}))
+        owner = replace(owner, next_slice=updated.next_slice)
+    for prefix, record in records.items():
+        if record is not None and prefix in foreign and record.archive:
+            _keep_for_backups(store, prefix, record, owner, volume)
+        if record is None or prefix in foreign:
             ownership.write(store, prefix, owner)
-        elif (found.admins, found.archive) != (owner.admins, owner.archive) or owner.next_slice > found.next_slice + APART // 4:
+        elif (record.admins, record.archive) != (
+            owner.admins,
+            owner.archive,
+        ) or owner.next_slice > record.next_slice + APART // 4:
             try:
-                ownership.write(store, prefix, replace(owner, since_s=found.since_s))
+                ownership.write(store, prefix, replace(owner, since_s=record.since_s))
             except ObjectStoreFull:
                 if effort is not Effort.BY_ITSELF:  # an outdated record must not stop the commands that free space
                     raise
-    if store_lost((client.volume(volume.name) if used else volume).settings_json):
+    if store_lost((client.volume(volume.name) if counters else volume).settings_json):
         client.set_volume(volume.name, json.dumps({"store_lost": ""}))
 
 
 def _keep_for_backups(store: ObjectStore, prefix: str, former: Owner, owner: Owner, volume: admin_pb2.Volume) -> None:
-    """Keep the former owner's objects for its backups, unless these are the volume's own, for which its leader does that."""
+    """Mark the former owner's objects as needed by its backups.
+
+    This is skipped if they are the volume's own backups, whose data its leader already protects.
+    """
     if (former.archive, former.volume) != (owner.archive, owner.volume):
         writes_here = prefix == VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
         sharing.declare(store, prefix, former.archive, owner.next_slice - 1 if writes_here else sharing.EVERY_SLICE)
@@ -130,17 +142,20 @@ def _keep_for_backups(store: ObjectStore, prefix: str, former: Owner, owner: Own
 def take_ownership_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Effort.BY_ITSELF) -> None:
     """Open the volume's store, and call `take_ownership` there. Raises only ClientError."""
     url = VolumeSettings.parse(volume.settings_json).store_url
-    what = f"the store {url} of volume {volume.name} does not work"
-    with store_errors(what), closing(open_store(url, create=False)) as store:
+    error_prefix = f"the store {url} of volume {volume.name} does not work"
+    with store_errors(error_prefix), closing(open_store(url, create=False)) as store:
         take_ownership(client, volume, store, effort)
 
 
 def update_records(client: AdminClient) -> list[str]:
-    """Write the present addresses and archive into the ownership records. By those, other clusters find out that this one
-    still exists, and which backups need the objects. Returns the failures. Raises ClientError."""
+    """Write the current addresses and archive into the ownership records, and return the failures.
+
+    From these records, other clusters learn that this cluster still exists, and which backups need the objects. Raises
+    ClientError.
+    """
     failures = []
-    standing = client.mirror_status()
-    for volume in () if standing.is_mirror or standing.replaced_by else client.volumes():
+    status = client.mirror_status()
+    for volume in () if status.is_mirror or status.replaced_by else client.volumes():
         try:
             if not volume.destroyed and not volume.loading:
                 take_ownership_at(client, volume, Effort.UPDATE)
@@ -161,16 +176,16 @@ def require_unused(client: AdminClient, store: ObjectStore, prefixes: Collection
                 "or destroy that volume first if it is a copy that you no longer need"
             )
     for prefix in prefixes:
-        found = ownership.read(store, prefix)
+        record = ownership.read(store, prefix)
         # A volume that is moving between Raft groups may be in no list.
-        if found is not None and (found.cluster != cluster or (found.name != name and client.groups())):
-            _require_gone(found, prefix, store, effort)
+        if record is not None and (record.cluster != cluster or (record.name != name and client.groups())):
+            _require_gone(record, prefix, store, effort)
 
 
 def is_owner(store: ObjectStore, volume: admin_pb2.Volume, prefix: str) -> bool:
     """Whether the volume is recorded as the owner below the prefix, in any cluster. Raises ObjectStoreError."""
-    found = ownership.read(store, prefix)
-    return found is not None and found.volume == VolumeSettings.parse(volume.settings_json).uuid
+    record = ownership.read(store, prefix)
+    return record is not None and record.volume == VolumeSettings.parse(volume.settings_json).uuid
 
 
 def has_record(store: ObjectStore, volume: admin_pb2.Volume) -> bool:
@@ -182,15 +197,15 @@ def vacate(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> set[str]:
     """Remove the ownership records of these volumes, because the store becomes a mirror's own and holds copies. Returns the
     archives for which objects stay. Raises ClientError when the recorded owner still exists, and ObjectStoreError."""
     archives = set()
-    for prefix, volume in {prefix: one for one in volumes for prefix in owned_prefixes(one)}.items():
-        found = ownership.read(store, prefix)
-        if found is not None:
-            _require_gone(found, prefix, store, Effort.ASKED)
-            if found.archive:
+    for prefix, volume in {prefix: candidate for candidate in volumes for prefix in owned_prefixes(candidate)}.items():
+        record = ownership.read(store, prefix)
+        if record is not None:
+            _require_gone(record, prefix, store, Effort.ASKED)
+            if record.archive:
                 uuid = VolumeSettings.parse(volume.settings_json).uuid
-                source = Owner("", uuid, next_slice=max(volume.next_slice, found.next_slice, 1), archive=volume.archive)
-                _keep_for_backups(store, prefix, found, source, volume)
-                archives |= {found.archive} - {volume.archive}
+                source = Owner("", uuid, next_slice=max(volume.next_slice, record.next_slice, 1), archive=volume.archive)
+                _keep_for_backups(store, prefix, record, source, volume)
+                archives |= {record.archive} - {volume.archive}
             store.delete([ownership.record_key(prefix)])
     return archives
 
@@ -220,8 +235,11 @@ def _uses(volume: admin_pb2.Volume, prefixes: Collection[str]) -> bool:
 
 
 def compare(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> Sameness:
-    """Whether `url`, an address in the volume's settings, leads to this store. It leads to another one only if the volume's
-    ownership record is there: an address may also lead nowhere, or to an empty directory of the same name on this machine."""
+    """Return whether `url`, an address in the volume's settings, refers to this store.
+
+    The result is OTHER only if the volume's ownership record is at `url`. Without that proof, the address may be dead, or an
+    empty directory of the same name on this machine.
+    """
     try:
         with closing(open_store(url, create=False)) as other:
             if ownership.same_place(store, other):
@@ -232,7 +250,7 @@ def compare(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> Sameness:
 
 
 def may_have_data_in(store: ObjectStore, volume: admin_pb2.Volume) -> bool:
-    """Whether the volume may have data in this store. False only if all its stores are known to be others."""
+    """Whether the volume may have data in this store. False only if all its stores are known to be different stores."""
     return any(compare(store, url, volume) is not Sameness.OTHER for url in store_urls(volume))
 
 
@@ -243,22 +261,24 @@ def store_urls(volume: admin_pb2.Volume) -> list[str]:
 
 
 def why_alive(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = None) -> str:
-    """Why the recorded owner may still have the volume; "" if it is gone or silent. `tls`, here and below: the certificate
-    with which to ask if the user has configured none."""
-    found = _ask(owner, store, tls)
-    return (found.doubt or "it answers") if found.fate is Fate.LIVES else ""
+    """Return why the recorded owner may still have the volume, or "" if it is gone or does not respond.
+
+    `tls` is the certificate to use if the user has configured none.
+    """
+    finding = _query_owner(owner, store, tls)
+    return (finding.doubt or "it answers") if finding.fate is Fate.LIVES else ""
 
 
 def answering(addresses: str, cluster: str, tls: ClientTlsFiles | None = None) -> str:
     """The first of these comma-separated admin addresses at which the Raft cluster with this ID answers, or ""."""
     for address in filter(None, addresses.split(",")):
-        with suppress(ClientError), _asked(address, tls) as client:
+        with suppress(ClientError), _connect(address, tls) as client:
             if client.members().cluster_id == cluster:
                 return address
     return ""
 
 
-def _asked(address: str, tls: ClientTlsFiles | None) -> AbstractContextManager[AdminClient]:
+def _connect(address: str, tls: ClientTlsFiles | None) -> AbstractContextManager[AdminClient]:
     if tls is None or site_settings().tls_files((address,)) is not None:
         return admin(address, timeout_s=_ASK_S)
     return closing(AdminClient(address, _ASK_S, tls=tls))
@@ -267,52 +287,59 @@ def _asked(address: str, tls: ClientTlsFiles | None) -> AbstractContextManager[A
 def _require_gone(owner: Owner, prefix: str, store: ObjectStore, effort: Effort) -> None:
     if effort is Effort.FORCED:
         return
-    found = _ask(owner, store)
-    if found.fate not in effort.value:
-        raise ClientError(f"{NotOwner(prefix, owner)}. {found.why}")
+    finding = _query_owner(owner, store)
+    if finding.fate not in effort.value:
+        raise ClientError(f"{NotOwner(prefix, owner)}. {finding.message}")
 
 
-def _ask(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = None) -> _Finding:
+def _query_owner(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = None) -> _Finding:
     addresses = [address for address in owner.admins.split(",") if address]
     if owner.host != socket.gethostname() and all(address.startswith(_LOOPBACK) for address in addresses):
         doubt = f"can be reached only on the machine {owner.host}"
-        return _Finding(Fate.LIVES, f"That cluster {doubt}. {_FORCE}", f"it {doubt}")
-    return min([_ask_node(owner, address, store, tls) for address in addresses], key=_weight, default=_SILENT)
+        return _Finding(Fate.LIVES, f"That cluster {doubt}. {_FORCE_ADVICE}", f"it {doubt}")
+    return min([_query_node(owner, address, store, tls) for address in addresses], key=_weight, default=_SILENT)
 
 
-def _weight(found: _Finding) -> int:
-    """The rank of a finding, the lowest first: when nodes disagree, one that still has the volume counts most."""
-    return (Fate.LIVES, Fate.GONE, Fate.SILENT).index(found.fate)
+def _weight(finding: _Finding) -> int:
+    """Rank a finding; the lowest rank wins. When nodes disagree, a node that still has the volume takes precedence."""
+    return (Fate.LIVES, Fate.GONE, Fate.SILENT).index(finding.fate)
 
 
-def _ask_node(owner: Owner, address: str, store: ObjectStore, tls: ClientTlsFiles | None) -> _Finding:
-    is_there = False
+def _query_node(owner: Owner, address: str, store: ObjectStore, tls: ClientTlsFiles | None) -> _Finding:
+    has_responded = False
     try:
-        with _asked(address, tls) as client:
+        with _connect(address, tls) as client:
             cluster = client.members().cluster_id
-            is_there = True  # also under another id, if it has Raft groups: a volume keeps its owner's id when it moves
+            # Even a different cluster ID may be the owner, because a volume keeps its owner's ID when it moves between Raft
+            # groups.
+            has_responded = True
             candidates = _candidates(client, owner)
             if cluster != owner.cluster and not client.groups():
                 return _GONE if candidates else _SILENT
             for group, volume in candidates:
-                standing = group.mirror_status()
-                is_owned = (volume.owner or cluster) == owner.cluster and not (standing.is_mirror or standing.replaced_by)
+                status = group.mirror_status()
+                is_owned = (volume.owner or cluster) == owner.cluster and not (status.is_mirror or status.replaced_by)
                 if is_owned and not volume.destroyed and may_have_data_in(store, volume):
                     return _LIVES
-            is_related = candidates or any(one.members().cluster_id == owner.cluster for one in client.each_group().values())
+            is_related = candidates or any(
+                other.members().cluster_id == owner.cluster for other in client.each_group().values()
+            )
             return _GONE if is_related else _SILENT
     except ClientError as error:
-        if is_there or error.exit_code != ExitCode.UNAVAILABLE:
-            return _Finding(Fate.LIVES, f"It may still exist: {error}. {_FORCE}", f"it cannot be asked: {error}")
+        if has_responded or error.exit_code != ExitCode.UNAVAILABLE:
+            return _Finding(Fate.LIVES, f"It may still exist: {error}. {_FORCE_ADVICE}", f"it cannot be asked: {error}")
         return _SILENT
 
 
 def _candidates(client: AdminClient, owner: Owner) -> list[tuple[AdminClient, admin_pb2.Volume]]:
-    """The volumes with the owner's uuid, each with the client of its Raft group. A restored group may have an old copy of
-    one that is elsewhere, and a moving one may be in no list, so this searches in both ways."""
+    """Return the volumes with the owner's UUID, each with the client of its Raft group.
+
+    This both lists all groups and looks the volume up by name, because a restored group may have an old copy of a volume that
+    is now elsewhere, and a moving volume may be in no list.
+    """
     groups = client.each_group()
-    found = [(group, volume) for group in groups.values() for volume in group.own_volumes()]
+    volumes = [(group, volume) for group in groups.values() for volume in group.own_volumes()]
     with ignoring(errno.ENOENT, of=ClientError):
         if len(groups) > 1:
-            found.append((client.of_volume(owner.name), client.volume(owner.name)))
-    return [(group, volume) for group, volume in found if VolumeSettings.parse(volume.settings_json).uuid == owner.volume]
+            volumes.append((client.of_volume(owner.name), client.volume(owner.name)))
+    return [(group, volume) for group, volume in volumes if VolumeSettings.parse(volume.settings_json).uuid == owner.volume]

@@ -1,8 +1,8 @@
 """Requests a clone from the service: resolves source and copy, identifies the user, and reports progress.
 
-Source and copy are paths on a mount or keel:// URLs with a path. A path leads to its inode through the mount, whose kernel has
-checked the permissions on the way. The names of a URL are looked up here, and the service checks them; so are those of a
-command that asks the mount. In all cases the service checks everything below the source.
+The source and the copy are paths on a mount, or keel:// URLs with a path. A path is resolved to its inode through the mount, so
+the kernel checks the permissions along the way. A URL is resolved here, name by name, and the service checks each lookup. The
+same applies to a command that is relayed through the mount. In all cases, the service checks everything below the source.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
     from keelfs.client.session.meta_api import CommandSession
 
 POLL_S: Final = 0.25
-#: How long a mount may not know the new name yet.
+#: How long a mount may take to show the new name.
 _SEEN_S: Final = 5.0
 
-_INSTEAD: Final = "name a path on one or a keel:// URL"
+_PATH_ADVICE: Final = "name a path on one or a keel:// URL"
 _ONE_GRANT: Final = "one grant that allows writing must cover both paths; copy it with cp"
-_NEXT: Final = {
+_ADVICE: Final = {
     errno.EEXIST: "give the clone a new name",
     errno.EDQUOT: "the clone is charged as much as its source; see `keelfs quota list`, and free space or get more quota",
     errno.ENOSPC: "the clone is charged as much as its source; free some space, or raise the volume's capacity",
@@ -47,12 +47,12 @@ _NEXT: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ClonePath:
-    """A path that the user gave. `url` is that of its mount, or else its volume without a path."""
+    """A path that the user gave. `url` is the URL of its mount, or else of its volume without a path."""
 
     text: str
     url: VolumeUrl
-    ino: int  # 0: to be looked up
-    names: tuple[bytes, ...]  # from `ino`, or else from the URL's directory
+    ino: int  # 0 if it still has to be looked up
+    names: tuple[bytes, ...]  # relative to `ino`, or else to the URL's directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,44 +63,48 @@ class Cloned:
 
 
 def existing(text: str) -> ClonePath:
-    """An existing file or directory to clone. Raises ClientError."""
+    """Resolve the source of a clone, an existing file or directory. Raises ClientError."""
     if text.startswith(SCHEME):
         url = VolumeUrl.parse(text)
         return ClonePath(text, replace(url, subdir=b""), 0, _names(url))
-    found = ClonePath(text, *inode_at(text, _INSTEAD, may_be_link=True), ())
-    return _by_names(text) or found
+    by_inode = ClonePath(text, *inode_at(text, _PATH_ADVICE, may_be_link=True), ())
+    return _by_names(text) or by_inode
 
 
 def to_be(text: str) -> ClonePath:
-    """A name for the clone. Raises ClientError."""
+    """Resolve the target of a clone, a name that does not exist yet. Raises ClientError."""
     if text.startswith(SCHEME):
         url = VolumeUrl.parse(text)
         if not url.subdir:
             raise ClientError(f"{text} is the root of a volume; add the name of the clone", exit_code=ExitCode.USAGE)
         return ClonePath(text, replace(url, subdir=b""), 0, _names(url))
-    above, name = os.path.split(located_name(text))
-    found = ClonePath(text, *inode_at(above, _INSTEAD), (os.fsencode(name),))
-    return found if (named := _by_names(above)) is None else replace(named, text=text, names=named.names + found.names)
+    parent, name = os.path.split(located_name(text))
+    by_inode = ClonePath(text, *inode_at(parent, _PATH_ADVICE), (os.fsencode(name),))
+    by_names = _by_names(parent)
+    return by_inode if by_names is None else replace(by_names, text=text, names=by_names.names + by_inode.names)
 
 
 def _by_names(text: str) -> ClonePath | None:
-    """A path as names below its mountpoint, because a mount accepts no bare inode numbers. None if no mount is asked."""
+    """Express a path as names below its mountpoint, because a relaying mount accepts no bare inode numbers.
+
+    Returns None if the command is not relayed through a mount.
+    """
     if (mount := mount_for(text, takes_token=True)) is None:
         return None
     url = VolumeUrl.parse(mount.source)
-    below = mount.in_volume(located(text)).removeprefix(mount.top)
-    return ClonePath(text, replace(url, subdir=mount.top), 0, _names(replace(url, subdir=below)))
+    relative = mount.in_volume(located(text)).removeprefix(mount.top)
+    return ClonePath(text, replace(url, subdir=mount.top), 0, _names(replace(url, subdir=relative)))
 
 
 def require_one_volume(source: ClonePath, target: ClonePath) -> None:
     """Check that both paths are in one volume, because a clone shares its data with the source. Raises ClientError."""
-    one, other = source.url, target.url
-    if one.volume != other.volume or not set(one.addresses) & set(other.addresses):
+    source_url, target_url = source.url, target.url
+    if source_url.volume != target_url.volume or not set(source_url.addresses) & set(target_url.addresses):
         raise ClientError(f"{source.text} and {target.text} are in different volumes, which cannot share data; copy it with cp")
-    above = target.text if target.text.startswith(SCHEME) else str(located_name(target.text).parent)
-    if mount_for(source.text, takes_token=True) != mount_for(above, takes_token=True):
-        why = "they are not on one mount, or the directory that holds both has another mount below it"
-        raise ClientError(f"cannot clone {source.text} to {target.text}: {why}; copy it with cp", errno=errno.EXDEV)
+    parent = target.text if target.text.startswith(SCHEME) else str(located_name(target.text).parent)
+    if mount_for(source.text, takes_token=True) != mount_for(parent, takes_token=True):
+        reason = "they are not on one mount, or the directory that holds both has another mount below it"
+        raise ClientError(f"cannot clone {source.text} to {target.text}: {reason}; copy it with cp", errno=errno.EXDEV)
 
 
 async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int, int], None]) -> Cloned:
@@ -112,21 +116,21 @@ async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int
         parent = await _find(client, cred, target, target.names[:-1])
         request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=target.names[-1], cred=cred))
         async with BackgroundTasks(awaited=True) as tasks:  # if interrupted, the clone ends with the session
-            answer: asyncio.Task[pb.Response] = tasks.start(result_of(client.change(request)))
-            while not (await asyncio.wait([answer], timeout=POLL_S))[0]:
+            clone_task: asyncio.Task[pb.Response] = tasks.start(result_of(client.change(request)))
+            while not (await asyncio.wait([clone_task], timeout=POLL_S))[0]:
                 progress = await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))
                 on_progress(progress.names_copied, progress.names_total)
-            made = await answer
-        losses = Losses().add_encoded(made.losses, os.fsencode(target.text))
-        return Cloned(Attr(made.attr).fields.ino, made.affected, tuple(losses.lines()))
+            response = await clone_task
+        losses = Losses().add_encoded(response.losses, os.fsencode(target.text))
+        return Cloned(Attr(response.attr).fields.ino, response.affected, tuple(losses.lines()))
     except FsError as error:
-        what = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
-        more = f"; {_NEXT[error.errno]}" if error.errno in _NEXT else ""
+        reason = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
+        advice = f"; {_ADVICE[error.errno]}" if error.errno in _ADVICE else ""
         if client.terms.read_only and source.url.subdir != target.url.subdir:
-            more = f"; {_ONE_GRANT}"
+            advice = f"; {_ONE_GRANT}"
         denied = error.errno in (errno.EACCES, errno.EPERM)
         raise ClientError(
-            f"cannot clone {source.text} to {target.text}: {what}{more}",
+            f"cannot clone {source.text} to {target.text}: {reason}{advice}",
             exit_code=ExitCode.DENIED if denied else ExitCode.FAILURE,
             errno=error.errno,
         ) from error
@@ -138,8 +142,8 @@ async def wait_until_seen(target: ClonePath, ino: int) -> None:
     """Wait until the mount knows the new name, so that the next command finds it."""
     if target.text.startswith(SCHEME):
         return
-    until = asyncio.get_running_loop().time() + _SEEN_S
-    while asyncio.get_running_loop().time() < until:
+    deadline_s = asyncio.get_running_loop().time() + _SEEN_S
+    while asyncio.get_running_loop().time() < deadline_s:
         try:
             if (await asyncio.to_thread(os.lstat, target.text)).st_ino == ino:
                 return
@@ -149,29 +153,30 @@ async def wait_until_seen(target: ClonePath, ino: int) -> None:
 
 
 async def _connect(source: ClonePath, target: ClonePath) -> CommandSession:
-    """Attach at the deepest directory that holds both mounts, because a grant may allow no more."""
+    """Attach at the deepest directory that holds both mounts, because a grant may not allow a higher one."""
     url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
     try:
         return await attach(source.text, url, "file clone")
     except ClientError as error:
         if error.errno == errno.EACCES and not (source.ino and target.ino):
-            why = f"{error} With a grant for a directory, name paths on its mount instead of URLs."
+            message = f"{error} With a grant for a directory, name paths on its mount instead of URLs."
         elif error.errno == errno.EACCES and source.url.subdir != target.url.subdir:
-            why = f"cannot clone {source.text} to {target.text}: {_ONE_GRANT}"
+            message = f"cannot clone {source.text} to {target.text}: {_ONE_GRANT}"
         else:
             raise
-        raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
+        raise ClientError(message, exit_code=error.exit_code, errno=error.errno) from error
 
 
-async def _find(client: CommandSession, cred: pb.Cred, place: ClonePath, names: tuple[bytes, ...]) -> int:
-    ino = place.ino or client.root
+async def _find(client: CommandSession, cred: pb.Cred, path: ClonePath, names: tuple[bytes, ...]) -> int:
+    ino = path.ino or client.root
     for depth, name in enumerate(names, 1):
-        found = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))
-        ino = (attr := Attr(found.attr)).ino
+        response = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))
+        attr = Attr(response.attr)
+        ino = attr.ino
         if attr.inode_flags & JUNCTION and is_live(ino):
             target = (await client.read(pb.Request(getxattr=pb.GetXattr(ino=ino, name=TARGET)))).data.decode()
-            told = f"{place.url.volume}/{target}/{b'/'.join(names[:depth]).hex()}"
-            raise BelowJunction(f"{place.text} is in the attached volume {target!r}; use a URL of that volume", told)
+            junction = f"{path.url.volume}/{target}/{b'/'.join(names[:depth]).hex()}"
+            raise BelowJunction(f"{path.text} is in the attached volume {target!r}; use a URL of that volume", junction)
     return ino
 
 

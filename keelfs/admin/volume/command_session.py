@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class _RelayedSession:
-    """Implements CommandSession. It blocks the event loop for a moment at a time, which a command can afford."""
+    """A CommandSession that is relayed through a mount. It briefly blocks the event loop, which is fine for a command."""
 
     def __init__(self, channel: MountChannel) -> None:
         self._channel = channel

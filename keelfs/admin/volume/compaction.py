@@ -1,4 +1,4 @@
-"""Compacts files and trees as a client of its own: it needs the metadata service and the store, and no mount."""
+"""Compacts files and trees as a standalone client, which needs the metadata service and the store, but no mount."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import run_together
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.compaction import ASKED
+from keelfs.client.data.compaction import ON_REQUEST
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.keyring import Keyring, unlocked_keyring
@@ -50,7 +50,7 @@ class Start(NamedTuple):
 
     url: VolumeUrl
     ino: int
-    path: bytes  # for people
+    path: bytes  # for messages
 
 
 class CompactionReport:
@@ -65,7 +65,7 @@ class CompactionReport:
         self.skipped_packs = 0
         self.other_class_bytes = 0  # outside the default storage class: skipped, or rewritten into the default class
         self.has_trash = False
-        self._changed = SliceSet()  # of inode numbers, which are as dense as those of slices
+        self._changed = SliceSet()  # holds inode numbers, which are as dense as slice numbers
 
     def add(self, files: set[int], gain: Gain) -> None:
         """Count these files as compacted, if the gain says that data was copied."""
@@ -74,10 +74,10 @@ class CompactionReport:
             self._changed.update(files)
             self.gain = self.gain.plus(gain)
 
-    def fail(self, path: bytes, why: str) -> None:
+    def fail(self, path: bytes, reason: str) -> None:
         self.failed += 1
         if len(self.failures) < _FAILURES_SHOWN:
-            self.failures.append((path, why))
+            self.failures.append((path, reason))
 
 
 class Compaction:
@@ -107,20 +107,21 @@ class Compaction:
         return self.report
 
     async def _walk(self, meta: MetaClient, start: Start, advance: Callable[[CompactionReport], None]) -> None:
-        files, taking = _files(meta, start, self.report), asyncio.Lock()
+        files = _files(meta, start, self.report)
+        files_lock = asyncio.Lock()
 
         async def work() -> None:
             while True:
-                async with taking:
-                    found = await anext(files, None)
-                if found is None:
+                async with files_lock:
+                    file = await anext(files, None)
+                if file is None:
                     return
-                await self._file(*found)
+                await self._compact_file(*file)
                 advance(self.report)
 
         await run_together(work() for _ in range(_FILES_AT_ONCE))
 
-    async def _file(self, path: bytes, attr: Attr) -> None:
+    async def _compact_file(self, path: bytes, attr: Attr) -> None:
         chunk = 0
         try:
             while chunk * CHUNK_BYTES < attr.fields.size:
@@ -134,35 +135,40 @@ class Compaction:
         self.report.files += self._is_first_walk
 
     async def _defragment(self, ino: int, chunk: int) -> ChunkMap:
-        """Compact one chunk by itself, and return its map after that."""
-        known = await self._service.read_with_owners(ino, chunk)
+        """Compact one chunk on its own, and return its resulting map."""
+        chunk_map = await self._service.read_with_owners(ino, chunk)
         if self._is_first_walk:
-            self.report.other_class_bytes += sum(one.length for one in known.extents if one.slice in known.classes)
-        if len(known.extents) == 1 and known.extents[0].size <= self._block_bytes:
-            return known  # the last file of a pack goes to a new pack, not to an object of its own
-        gain, known = self._compactor.estimate(known, ASKED)
+            self.report.other_class_bytes += sum(
+                extent.length for extent in chunk_map.extents if extent.slice in chunk_map.classes
+            )
+        if len(chunk_map.extents) == 1 and chunk_map.extents[0].size <= self._block_bytes:
+            return chunk_map  # leave the last file of a pack to the repacker, instead of giving it its own object
+        gain, chunk_map = self._compactor.estimate(chunk_map, ON_REQUEST)
         if not gain.copied_bytes or not self._is_first_walk:
-            return known
+            return chunk_map
         if self._dry_run:
             self.report.add({ino}, gain)
-            return known
-        self.report.add({ino}, await self._compactor.compact(ino, chunk, ASKED))
+            return chunk_map
+        self.report.add({ino}, await self._compactor.compact(ino, chunk, ON_REQUEST))
         return await self._service.read_with_owners(ino, chunk)
 
-    async def _repack(self, ino: int, chunk: int, known: ChunkMap) -> None:
-        for live in self._survey.add(ino, chunk, known):
+    async def _repack(self, ino: int, chunk: int, chunk_map: ChunkMap) -> None:
+        for live in self._survey.add(ino, chunk, chunk_map):
             try:
-                await self._repacker.add(live, known)
-                self.report.other_class_bytes += sum(one.length for one, _ in live if one.slice in known.classes)
+                await self._repacker.add(live, chunk_map)
+                self.report.other_class_bytes += sum(extent.length for extent, _ in live if extent.slice in chunk_map.classes)
             except ObjectMissing as missing:
-                now = await self._service.read_with_owners(ino, chunk)
-                if any(one.slice == live[0].extent.slice for one in now.extents):
+                current_map = await self._service.read_with_owners(ino, chunk)
+                if any(extent.slice == live[0].extent.slice for extent in current_map.extents):
                     raise FsError(errno.EIO, f"{missing}; `keelfs fsck` lists the files that use it") from missing
 
 
 class Rewriting(Compaction, abc.ABC):
-    """A run that copies all data that must move, and no other. Files that share data go on sharing it, unless some of them are
-    outside the walk. The walk is repeated until it finds nothing, because files may move meanwhile."""
+    """A run that copies exactly the data that `_must_move` selects.
+
+    Files that share data keep sharing it, unless some of them are outside the walk. The walk is repeated until it finds
+    nothing, because files may be moved meanwhile.
+    """
 
     def __init__(self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, *, dry_run: bool) -> None:
         super().__init__(compactor, service, settings, dry_run=dry_run)
@@ -172,7 +178,8 @@ class Rewriting(Compaction, abc.ABC):
 
     async def run(self, meta: MetaClient, start: Start, advance: Callable[[CompactionReport], None]) -> CompactionReport:
         for _ in range(_REWRITING_WALKS):
-            self._survey, self._has_found = PackSurvey(self._settings, self._must_move), False
+            self._survey = PackSurvey(self._settings, self._must_move)
+            self._has_found = False
             await super().run(meta, start, advance)
             if not self._has_found or self._dry_run or self.report.failed:
                 return self.report
@@ -181,30 +188,31 @@ class Rewriting(Compaction, abc.ABC):
         return self.report
 
     @abc.abstractmethod
-    def _must_move(self, one: SliceExtent) -> bool: ...
+    def _must_move(self, extent: SliceExtent) -> bool: ...
 
     async def _examine(self, ino: int, chunk: int) -> ChunkMap:
-        """The map of a chunk. Afterwards `_must_move` knows its extents."""
+        """Return a chunk's map, and gather whatever `_must_move` needs to decide about its extents."""
         return await self._service.read_with_owners(ino, chunk)
 
     async def _defragment(self, ino: int, chunk: int) -> ChunkMap:
-        known = await self._examine(ino, chunk)
-        if not any(map(self._must_move, known.extents)):
-            return known
+        chunk_map = await self._examine(ino, chunk)
+        if not any(map(self._must_move, chunk_map.extents)):
+            return chunk_map
         self._has_found = True
-        if len(known.extents) > COST_MAX and not self._dry_run:  # it would need several packs
-            self.report.add({ino}, await self._compactor.compact(ino, chunk, ASKED))
+        if len(chunk_map.extents) > COST_MAX and not self._dry_run:  # it would need several packs
+            self.report.add({ino}, await self._compactor.compact(ino, chunk, ON_REQUEST))
             return await self._service.read_with_owners(ino, chunk)
-        return known
+        return chunk_map
 
-    async def _repack(self, ino: int, chunk: int, known: ChunkMap) -> None:
+    async def _repack(self, ino: int, chunk: int, chunk_map: ChunkMap) -> None:
         if not self._keeps_sharing:
-            self._survey, known = PackSurvey(self._settings, self._must_move), known._replace(owners={})
-        await super()._repack(ino, chunk, known)
+            self._survey = PackSurvey(self._settings, self._must_move)
+            chunk_map = chunk_map._replace(owners={})
+        await super()._repack(ino, chunk, chunk_map)
 
 
 class Reencryption(Rewriting):
-    """Rewrites the data that lacks the newest data key."""
+    """Rewrites the data that is not encrypted with the newest data key."""
 
     def __init__(
         self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, keyring: Keyring, *, dry_run: bool
@@ -213,10 +221,10 @@ class Reencryption(Rewriting):
         self._objects = settings.objects
         self._keyring = keyring
 
-    def _must_move(self, one: SliceExtent) -> bool:
-        if one.inline or one.slice == ZEROS:
-            return one.inline
-        return self._keyring.is_outdated(self._objects.block(self._objects.key(one.slice, 0, 1)))
+    def _must_move(self, extent: SliceExtent) -> bool:
+        if extent.inline or extent.slice == ZEROS:
+            return extent.inline
+        return self._keyring.is_outdated(self._objects.block(self._objects.key(extent.slice, 0, 1)))
 
 
 class CopyingSources(Rewriting):
@@ -229,26 +237,26 @@ class CopyingSources(Rewriting):
         self._store = store
         self._examined, self._in_place = SliceSet(), SliceSet()
 
-    def _must_move(self, one: SliceExtent) -> bool:
-        return one.slice in self._in_place
+    def _must_move(self, extent: SliceExtent) -> bool:
+        return extent.slice in self._in_place
 
     async def _examine(self, ino: int, chunk: int) -> ChunkMap:
-        known = await super()._examine(ino, chunk)
-        for one in known.extents:
-            if not (one.inline or one.slice == ZEROS or one.slice in self._examined):
-                key = self._settings.objects.key(one.slice, 0, min(one.size, self._block_bytes))
+        chunk_map = await super()._examine(ino, chunk)
+        for extent in chunk_map.extents:
+            if not (extent.inline or extent.slice == ZEROS or extent.slice in self._examined):
+                key = self._settings.objects.key(extent.slice, 0, min(extent.size, self._block_bytes))
                 try:
                     if await asyncio.to_thread(self._is_reference, key):
-                        self._in_place.update((one.slice,))
+                        self._in_place.update((extent.slice,))
                 except ObjectStoreError as error:
                     raise FsError(errno.EIO, str(error)) from error
-                self._examined.update((one.slice,))
-        return known
+                self._examined.update((extent.slice,))
+        return chunk_map
 
     def _is_reference(self, key: str) -> bool:
         try:
             return self._store.reference(key) is not None
-        except ObjectArchived:  # if it is one, the copy fails and asks for a recall
+        except ObjectArchived:  # go by the size; copying an archived reference will fail and ask for a recall
             return self._store.size(key) == REFERENCE_BYTES
 
 
@@ -262,12 +270,15 @@ async def compact(
     reencrypt: bool = False,
     copy_sources: bool = False,
 ) -> CompactionReport:
-    """Compact everything from `start` down, or `reencrypt` it, or `copy_sources` into the volume.
-    `advance` is called after each file. Raises ClientError if it cannot begin."""
+    """Compact all files at or below `start`.
+
+    With `reencrypt`, rewrite their data with the newest data key instead. With `copy_sources`, copy data that is read in place
+    into the volume instead. `advance` is called after each file. Raises ClientError if the run cannot start.
+    """
     async with contextlib.AsyncExitStack() as stack:
         volume = dataclasses.replace(start.url, subdir=b"")
         client = f"{socket.gethostname()}: keelfs compact (process {os.getpid()})"
-        url = start.url if start.ino else volume  # as its mount does
+        url = start.url if start.ino else volume  # for a path on a mount, attach where that mount does
         meta = await MetaClient.connect(url, client, access=access, timeouts=Timeouts(full_s=0.0))
         stack.push_async_callback(meta.close)
         if reencrypt and meta.settings.encryption is None:
@@ -286,17 +297,24 @@ async def compact(
 async def _prepare(
     volume: VolumeUrl, meta: MetaClient, stack: contextlib.AsyncExitStack, keyring: Keyring
 ) -> tuple[VolumeStore, tuple[Compactor, MetaSliceService, DataSettings]]:
-    found = meta.settings
-    objects = found.objects(volume.volume)
+    volume_settings = meta.settings
+    objects = volume_settings.objects(volume.volume)
     with store_errors("the volume's object store does not work"):
-        store = await asyncio.to_thread(VolumeStore, found)
+        store = await asyncio.to_thread(VolumeStore, volume_settings)
         stack.callback(store.close)
         meta.events.attached.subscribe(lambda attachment: store.follow(attachment.settings))  # the data may move meanwhile
         store.follow(meta.settings)
-        if not found.mirror_store:
-            await asyncio.to_thread(ownership.require, store, objects.prefix, OwnerId(meta.attachment.cluster, found.uuid))
+        if not volume_settings.mirror_store:
+            await asyncio.to_thread(
+                ownership.require, store, objects.prefix, OwnerId(meta.attachment.cluster, volume_settings.uuid)
+            )
     settings = DataSettings(
-        objects.prefix, found.block_bytes, found.inline_bytes, origins=objects.origins, uuid=objects.uuid, codec=keyring.codec
+        objects.prefix,
+        volume_settings.block_bytes,
+        volume_settings.inline_bytes,
+        origins=objects.origins,
+        uuid=objects.uuid,
+        codec=keyring.codec,
     )
     service = MetaSliceService(meta)
     path = StoreDataPath(store, service, settings)
@@ -305,9 +323,9 @@ async def _prepare(
 
 
 async def _files(meta: MetaClient, start: Start, report: CompactionReport) -> AsyncIterator[tuple[bytes, Attr]]:
-    """Every regular file from the start down, with its attributes."""
+    """Yield the path and attributes of each regular file at or below `start`."""
     try:
-        first = await _first(meta, start)
+        first = await _start_attr(meta, start)
     except FsError as error:
         raise ClientError(f"{os.fsdecode(start.path)}: {error}") from error
     if not stat.S_ISDIR(first.fields.mode):
@@ -328,7 +346,7 @@ async def _files(meta: MetaClient, start: Start, report: CompactionReport) -> As
             report.fail(path, str(error))
 
 
-async def _first(meta: MetaClient, start: Start) -> Attr:
+async def _start_attr(meta: MetaClient, start: Start) -> Attr:
     if start.ino:
         return Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=start.ino)))).attr)
     request = pb.ResolvePath(start=meta.root, path=start.url.subdir)
@@ -342,19 +360,19 @@ async def _trash(meta: MetaClient) -> Attr | None:
 
 
 async def _entries(meta: MetaClient, ino: int) -> AsyncIterator[tuple[bytes, Attr]]:
-    """The entries of a directory. Those of the root include the trash, whose files share packs with others."""
-    if ino == meta.root and (hidden := await _trash(meta)) is not None:
-        yield trash.NAME, hidden
+    """Yield the entries of a directory. The root includes the hidden trash, whose files share packs with live files."""
+    if ino == meta.root and (trash_attr := await _trash(meta)) is not None:
+        yield trash.NAME, trash_attr
     after, eof = 0, False
     while not eof:
         page = await meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, after=after, attrs=True)))
         for entry in page.entries:
             after = entry.cookie
             if ino == meta.root and entry.name == trash.NAME:
-                continue  # an ordinary entry in a volume without a trash; it came first
+                continue  # already yielded above; a volume without a trash lists this name as an ordinary entry
             if entry.attr:
                 yield entry.name, Attr(entry.attr)
-            else:  # a mount holds this directory
+            else:  # a mount has an exclusive lease on this directory
                 answer = await meta.read(pb.Request(getattr=pb.GetAttr(ino=entry.ino)))
                 yield entry.name, Attr(answer.attr)
         eof = page.eof or not page.entries

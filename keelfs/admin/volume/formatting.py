@@ -1,7 +1,7 @@
 """Creates a volume. First checks that the store works and holds no objects under that name.
 
-Objects are named by the volume and by numbers that start again in every cluster. On an old volume's objects, a new volume would
-find its names taken, by data that passes every check and is not its own.
+Object keys consist of the volume's name and of numbers that restart in every cluster. A new volume on top of an old volume's
+objects would find its keys taken by foreign data that passes every check.
 """
 
 from __future__ import annotations
@@ -39,37 +39,40 @@ TRASH_DAYS: Final = 1
 
 
 def check_store(store: str, name: str) -> bool:
-    """Create the store if it is missing, and check its policies and that it works. Returns whether it has no objects of a
-    volume with that name. Raises ClientError."""
+    """Create the store if it is missing, test it, and check its policies.
+
+    Returns False if it already has objects of a volume called `name`. Raises ClientError.
+    """
     require_no_mount(store)
     with store_errors():
         if make_store(store):
             say(f"created {store}")
-        with closing(open_store(store)) as opened:
-            _probe(opened, store)
-            mirror_store.require_none(opened)
-            if next(iter(opened.list(f"{name}/")), None) is not None:
+        with closing(open_store(store)) as object_store:
+            _probe(object_store, store)
+            mirror_store.require_none(object_store)
+            if next(iter(object_store.list(f"{name}/")), None) is not None:
                 return False
     policies.require(store, [name], say)
     return True
 
 
 def _probe(store: ObjectStore, url: str) -> None:
-    """Probe a store. If a bucket refuses, name the credentials and options to check, which its own error does not."""
+    """Probe a store. If a bucket refuses, add to its error which credentials and options to check."""
     try:
         store.probe()
     except ObjectStoreError as error:
         if is_local(url) or error.transient or isinstance(error, NoCredentials | ObjectStoreFull):
             raise
-        bucket, checks = BucketUrl.of(url), list[str]()
+        bucket = BucketUrl.of(url)
+        checks: list[str] = []
         if isinstance(error, ObjectDenied):
             checks.append(f"the credentials ({bucket.cloud.credentials}) are right, and may write, read and delete")
         if options := [name for name, header in bucket.cloud.upload_options.items() if header in dict(bucket.upload_headers)]:
             checks.append(f"the store accepts the URL's {' and '.join(options)}")
         if not checks:
             raise
-        why = f"{str(error).rstrip('.')}. Check that {', and that '.join(checks)}"
-        raise ObjectStoreError(why, transient=False, exit_code=error.exit_code) from error
+        message = f"{str(error).rstrip('.')}. Check that {', and that '.join(checks)}"
+        raise ObjectStoreError(message, transient=False, exit_code=error.exit_code) from error
 
 
 def find_volume(client: AdminClient, name: str) -> admin_pb2.Volume | None:
@@ -79,34 +82,40 @@ def find_volume(client: AdminClient, name: str) -> admin_pb2.Volume | None:
     return None
 
 
-def require_absent(found: admin_pb2.Volume | None) -> None:
+def require_absent(existing: admin_pb2.Volume | None) -> None:
     """Raise ClientError if `find_volume` has found a volume."""
-    if found is not None:
-        raise ClientError(f"volume {found.name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
+    if existing is not None:
+        raise ClientError(f"volume {existing.name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
 
 
 def set_up_volume(
     client: AdminClient,
     name: str,
-    found: admin_pb2.Volume | None,
+    existing: admin_pb2.Volume | None,
     settings: dict[str, Any],
-    tell: Callable[[str], None],
+    notify: Callable[[str], None],
     group: int = 0,
 ) -> admin_pb2.Volume:
-    """Create the volume unless `find_volume` has `found` it, and give the cluster its first backups. So a repetition finishes
-    an interrupted attempt. It changes nothing if the volume has another store than `settings`. Raises ClientError."""
-    volume = _create(client, name, settings, None, group) if found is None else found
-    if found is None or VolumeSettings.parse(found.settings_json).store_url == settings["store"]:
-        backup_setup.set_up_unless_set(client, settings["store"], tell)
+    """Create the volume unless it exists, and set up the cluster's backups if it has none.
+
+    `existing` is the result of `find_volume`. Calling again finishes an interrupted attempt. Nothing changes if the existing
+    volume has a different store than `settings`. Raises ClientError.
+    """
+    volume = _create(client, name, settings, None, group) if existing is None else existing
+    if existing is None or VolumeSettings.parse(existing.settings_json).store_url == settings["store"]:
+        backup_setup.set_up_unless_set(client, settings["store"], notify)
     return volume
 
 
 def create_volume(
     client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None = None, group: int = 0
 ) -> admin_pb2.Volume:
-    """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. It is encrypted if this
-    process was given a key. `group`: its Raft group; 0 = the least loaded one. Raises ClientError."""
-    require_absent(find_volume(client, name))  # first, so that without a server nothing is created in the store
+    """Create a volume, which is encrypted if this process was given a key.
+
+    Its root directory belongs to `owner` (uid, gid), or else to the caller. `group` is its Raft group, or 0 for the least
+    loaded group. Raises ClientError.
+    """
+    require_absent(find_volume(client, name))  # ask the server first, so that the store stays untouched if it is down
     return _create(client, name, settings, owner, group)
 
 
@@ -123,6 +132,6 @@ def _create(
         )
     settings = settings | {"durability": settings.get("durability") or site_settings().default_durability}
     uid, gid = owner or (os.getuid(), os.getgid())
-    made = client.create_volume(name, json.dumps(settings), uid=uid, gid=gid, mode=0o755, group=group)
-    store_owner.take_ownership_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects
-    return made
+    volume = client.create_volume(name, json.dumps(settings), uid=uid, gid=gid, mode=0o755, group=group)
+    store_owner.take_ownership_at(client, volume, store_owner.Effort.FORCED)  # the store has no other volume's objects
+    return volume

@@ -32,7 +32,7 @@ _DIR: Final = 0o4
 
 @contextlib.contextmanager
 def opened(target: str) -> Iterator[SessionTrash]:
-    """What was removed below a URL, or on the mount of a path. Raises ClientError."""
+    """Open the trash of the files that were removed below a URL, or on the mount of a path. Raises ClientError."""
     url, path = volume_path(target)
     if (mount := mount_for(target, takes_token=True)) is not None:
         url = replace(url, subdir=mount.top)
@@ -41,7 +41,7 @@ def opened(target: str) -> Iterator[SessionTrash]:
         try:
             source = SessionTrash(runner, client, top)
             with ignoring(errno.ENOENT, errno.ENOTDIR):
-                source.directory(path)  # notes the paths on the way, which the user may be unable to find by listing
+                source.directory(path)  # cache the paths of the ancestors, which the user may not be allowed to list
             yield source
         except FsError as error:
             raise ClientError(f"cannot read the trash of {target}: {error}", errno=error.errno) from error
@@ -50,7 +50,7 @@ def opened(target: str) -> Iterator[SessionTrash]:
 
 
 class SessionTrash:
-    """A trash_view.TrashSource. It acts as this process's user, who gets only its own files unless it is root."""
+    """Implements trash_view.TrashSource as this process's user. Users other than root only see their own files."""
 
     assembles = False
 
@@ -73,31 +73,36 @@ class SessionTrash:
         page = pb.Response()
         while not page.eof:
             page = self._read(pb.Request(list_removed=pb.ListRemoved(after=page.next_after, cred=self._cred)))
-            for one in page.removed_entries:
-                f = Attr(one.attr).fields
-                hour, is_dir = trash_names.hour_name(f.ctime_s * NS).decode(), f.mode >> 12 == _DIR
-                yield Removed(hour, f.uid, f.parent, one.entry, f.ino, one.parent, one.name, f.size, is_dir)
+            for entry in page.removed_entries:
+                fields = Attr(entry.attr).fields
+                hour = trash_names.hour_name(fields.ctime_s * NS).decode()
+                is_dir = fields.mode >> 12 == _DIR
+                yield Removed(
+                    hour, fields.uid, fields.parent, entry.entry, fields.ino, entry.parent, entry.name, fields.size, is_dir
+                )
 
     def directory_path(self, ino: int) -> bytes | None:
-        way: list[tuple[int, bytes]] = []
+        ancestors: list[tuple[int, bytes]] = []
         try:
             while ino not in self._paths:
                 parent = Attr(self._read(pb.Request(getattr=pb.GetAttr(ino=ino))).attr).fields.parent
-                way.append((ino, self._subdirectories(parent)[ino]))
+                ancestors.append((ino, self._subdirectories(parent)[ino]))
                 ino = parent
-        except (FsError, KeyError):  # it is outside, or was removed
+        except (FsError, KeyError):  # the directory is outside the session's root, or was removed
             self._paths[ino] = None
         path = self._paths[ino]
-        for below, name in reversed(way):
-            path = self._paths[below] = None if path is None else path + name + b"/"
+        for child, name in reversed(ancestors):
+            path = self._paths[child] = None if path is None else path + name + b"/"
         return path
 
     def _subdirectories(self, ino: int) -> dict[int, bytes]:
         if ino not in self._names:
-            names, after, page = dict[int, bytes](), 0, pb.Response()
+            names: dict[int, bytes] = {}
+            after = 0
+            page = pb.Response()
             while not page.eof:
                 page = self._read(pb.Request(readdir=pb.ReadDir(ino=ino, after=after)))
-                names |= {one.ino: one.name for one in page.entries if one.type == _DIR}
+                names |= {entry.ino: entry.name for entry in page.entries if entry.type == _DIR}
                 after = page.entries[-1].cookie if page.entries else after
             self._names[ino] = names
         return self._names[ino]
@@ -105,15 +110,17 @@ class SessionTrash:
     def directory(self, path: bytes) -> int:
         if not (path + b"/").startswith(self._paths[self._client.root] or b""):
             raise ClientError(f"{os.fsdecode(path)} is outside {os.fsdecode(self._top)}", exit_code=ExitCode.USAGE)
-        ino, way = self._client.root, self._top + b"/" * bool(self._top)
+        ino = self._client.root
+        prefix = self._top + b"/" * bool(self._top)
         for name in filter(None, path[len(self._top) :].split(b"/")):
             ino = Attr(self._read(pb.Request(lookup=pb.Lookup(parent=ino, name=name))).attr).fields.ino
-            self._paths[ino] = way = way + name + b"/"
+            prefix += name + b"/"
+            self._paths[ino] = prefix
         return ino
 
     def move(self, moves: Sequence[admin_pb2.RestoreMove]) -> Sequence[admin_pb2.RestoreResult]:
         async def one_by_one() -> list[admin_pb2.RestoreResult]:
-            return [await self._move(one) for one in moves]
+            return [await self._move(move) for move in moves]
 
         return self._run(one_by_one())
 
@@ -127,11 +134,12 @@ class SessionTrash:
             cred=self._cred,
         )
         try:
-            moved = await self._client.change(pb.Request(rename=rename))
+            response = await self._client.change(pb.Request(rename=rename))
         except FsError as error:
             return admin_pb2.RestoreResult(errno=error.errno, detail=error.detail)
         if len(move.entry) == NAME_MAX:
-            with contextlib.suppress(FsError):  # the name fitted exactly, or the grant cannot see the attribute
-                unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash_names.FULL_NAME)
+            # The name was not truncated after all, or the grant cannot see the attribute.
+            with contextlib.suppress(FsError):
+                unneeded = pb.RemoveXattr(ino=Attr(response.attr).ino, name=trash_names.FULL_NAME)
                 await self._client.change(pb.Request(removexattr=unneeded))
-        return admin_pb2.RestoreResult(detail=moved.losses)
+        return admin_pb2.RestoreResult(detail=response.losses)

@@ -18,24 +18,26 @@ _ARRIVED: Final = Phase.ARRIVED.word
 
 
 def destination(status: admin_pb2.MoveStatus) -> int:
-    """The Raft group for which the volume is leaving; 0 if it is not leaving."""
+    """Return the Raft group to which the volume is moving, or 0 if it is not leaving its group."""
     return status.other_group if status.phase in (Phase.COPYING.word, Phase.PAUSED.word) else 0
 
 
 def move(
     client: AdminClient, name: str, group: int, say: Callable[[str], None], *, force: bool = False, replace_copy: bool = False
 ) -> None:
-    """Return when the volume is in this group, and the one before has let it go. Calling it again continues. Raises
-    ClientError if the move is refused or aborted. `force`: also to a group with fewer mirrors. `replace_copy`: first remove
-    the outdated copy in that group."""
+    """Move a volume to `group`, and wait until its previous group has dropped it. Calling again resumes the move.
+
+    `force` allows a move to a group with fewer mirrors. `replace_copy` first removes an outdated copy in that group. Raises
+    ClientError if the move is refused or aborted.
+    """
     if (status := client.move_status(name)).phase == _ARRIVED:
         status = _wait(client, name, status, say)
     if not force and group not in (status.group, destination(status)):
         _require_mirrors(client, name, group)
     status = _wait(client, name, client.move_volume(name, group, replace_copy=replace_copy), say)
     if status.group != group:
-        why = status.aborted or "another command has moved it"
-        raise ClientError(f"volume {name} is in Raft group {status.group}, because the move was aborted: {why}")
+        reason = status.aborted or "another command has moved it"
+        raise ClientError(f"volume {name} is in Raft group {status.group}, because the move was aborted: {reason}")
 
 
 def await_arrival(client: AdminClient, name: str, group: int, say: Callable[[str], None]) -> None:
@@ -45,15 +47,15 @@ def await_arrival(client: AdminClient, name: str, group: int, say: Callable[[str
 
 
 def rests_in(client: AdminClient, name: str, group: int) -> bool:
-    """Whether the volume is in this group (0: in any), and does not move. Raises ClientError."""
+    """Whether the volume is in this group (any group for 0), and is not moving. Raises ClientError."""
     status = client.move_status(name)
     return status.phase == _AT_REST and group in (0, status.group)
 
 
 def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
     """Raise ClientError if a mirror lacks the target group: it would drop the volume, and the copies of its data."""
-    sites = {one.site for one in client.of_volume(name).mirrors()}
-    if sites and sites - {one.site for one in client.of_group(group).mirrors()}:
+    sites = {mirror.site for mirror in client.of_volume(name).mirrors()}
+    if sites and sites - {mirror.site for mirror in client.of_group(group).mirrors()}:
         raise ClientError(
             f"a mirror would lose volume {name}, because it does not follow Raft group {group}; see `keelfs mirror list`. Wait "
             "for the mirror, forget it, or move the volume with --force"
@@ -61,10 +63,12 @@ def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
 
 
 def abort(client: AdminClient, name: str, *, force: bool) -> int:
-    """Abort a move, and return the group that has the volume. Raises ClientError if it is too late. With `force`, a move that
-    cannot be aborted ends at the target, without its source."""
+    """Abort a move, and return the group that has the volume. Raises ClientError if it is too late.
+
+    With `force`, a move that cannot be aborted is completed at the target, without waiting for the source group.
+    """
     while (status := client.abort_move(name, force=force)).phase not in (_AT_REST, _ARRIVED):
-        time.sleep(_POLL_S)  # and ask again, because a new leader does not know of the request
+        time.sleep(_POLL_S)  # repeat the request, because a new leader would not know of it
     if status.phase == _ARRIVED:
         raise ClientError(
             f"volume {name} is in Raft group {status.group} already, and the move ends by itself. If group "
@@ -83,8 +87,8 @@ def _wait(client: AdminClient, name: str, status: admin_pb2.MoveStatus, say: Cal
         try:
             status = client.move_status(name)
         except ClientError as error:
-            why = f"{error}. The servers go on with the move; repeat the command to follow it"
-            raise ClientError(why, exit_code=error.exit_code) from error
+            message = f"{error}. The servers continue the move; repeat the command to follow it"
+            raise ClientError(message, exit_code=error.exit_code) from error
     return status
 
 

@@ -29,27 +29,27 @@ class _NewPack:
     gain: Gain = field(default_factory=lambda: Gain(slices=-1))
 
     def cost_with(self, owners: set[HoldingChunk]) -> int:
-        return self.cost + sum(one.cost for one in owners - self.owners)
+        return self.cost + sum(owner.cost for owner in owners - self.owners)
 
 
 class Repacker:
-    """`done(files, gain)` is called for each new pack. With `dry_run`, nothing is read or changed."""
+    """Fills new packs, and calls `on_pack(inodes, gain)` for each. With `dry_run`, nothing is read or changed."""
 
     def __init__(
-        self, compactor: Compactor, block_bytes: int, done: Callable[[set[int], Gain], None], *, dry_run: bool
+        self, compactor: Compactor, block_bytes: int, on_pack: Callable[[set[int], Gain], None], *, dry_run: bool
     ) -> None:
         self._compactor = compactor
         self._block_bytes = block_bytes
-        self._done = done
+        self._on_pack = on_pack
         self._dry_run = dry_run
         self._pack = _NewPack()
         self._adding = asyncio.Lock()
 
-    async def add(self, live: Sequence[LiveRange], known: ChunkMap) -> None:
-        """Copy all live ranges of one slice. `known`: the map of one of its owners. Raises FsError, ObjectMissing."""
+    async def add(self, live: Sequence[LiveRange], chunk_map: ChunkMap) -> None:
+        """Copy all live ranges of one slice. `chunk_map` belongs to one of its owners. Raises FsError and ObjectMissing."""
         async with self._adding:
-            # Read everything first: a damaged pack stays as it is.
-            parts = [b"" if self._dry_run else await self._compactor.read(one.extent, known) for one in live]
+            # Read all ranges before adding any, so that a damaged pack is left untouched.
+            parts = [b"" if self._dry_run else await self._compactor.read(live_range.extent, chunk_map) for live_range in live]
             for (extent, owners), data in zip(live, parts, strict=True):
                 is_full = len(self._pack.sources) >= COST_MAX or self._pack.cost_with(owners) > COST_MAX
                 if is_full or self._pack.gain.copied_bytes + extent.length > self._block_bytes:
@@ -61,9 +61,9 @@ class Repacker:
                 pack.owners |= owners
                 pack.gain = pack.gain.plus(Gain(copied_bytes=extent.length))
             old = live[0].extent
-            unused = old.size - sum(one.extent.length for one in live)
-            ended = Gain(spilled_bytes=old.size) if old.inline else Gain(slices=1, freed_bytes=unused)
-            self._pack.gain = self._pack.gain.plus(ended)
+            unused = old.size - sum(live_range.extent.length for live_range in live)
+            freed = Gain(spilled_bytes=old.size) if old.inline else Gain(slices=1, freed_bytes=unused)
+            self._pack.gain = self._pack.gain.plus(freed)
 
     async def flush(self) -> None:
         """Store the pack that is being filled, and move its files to it. Raises FsError."""
@@ -72,10 +72,12 @@ class Repacker:
             return
         try:
             if not self._dry_run:
-                await self._compactor.repack(pack.payload, pack.sources, sorted((one.ino, one.chunk) for one in pack.owners))
+                await self._compactor.repack(
+                    pack.payload, pack.sources, sorted((owner.ino, owner.chunk) for owner in pack.owners)
+                )
         except FsError as error:
             if error.errno == errno.ENOENT:
                 return  # all of its files were removed or overwritten meanwhile
-            why = error.detail or os.strerror(error.errno)
-            raise FsError(error.errno, f"{len(pack.owners)} files were not moved to a new pack: {why}") from error
-        self._done({one.ino for one in pack.owners}, pack.gain)
+            reason = error.detail or os.strerror(error.errno)
+            raise FsError(error.errno, f"{len(pack.owners)} files were not moved to a new pack: {reason}") from error
+        self._on_pack({owner.ino for owner in pack.owners}, pack.gain)

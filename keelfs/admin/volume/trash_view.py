@@ -25,7 +25,7 @@ _TYPE: Final = 0o170000
 
 
 class Removed(NamedTuple):
-    """A removed file or directory. `directory` and `entry`: its place in the trash; `parent` and `name`: its former place."""
+    """A removed file or directory. `directory` and `entry` locate it in the trash; `parent` and `name` are where it was."""
 
     hour: str
     uid: int
@@ -47,15 +47,15 @@ class MoveOutcome(NamedTuple):
 
 
 class TrashSource(Protocol):
-    """A way to a volume's trash. Paths are from the volume's root, without a leading slash. Methods raise ClientError."""
+    """Access to a volume's trash. Paths start at the volume's root, without a leading slash. Methods raise ClientError."""
 
     #: Whether it can move entries into removed directories. If not, a tree is restored from its top down.
     assembles: bool
-    #: As whom it acts. Only root sees the files of others.
+    #: The user ID with which it acts. Only root sees the files of other users.
     uid: int
 
     def removed(self) -> Iterable[Removed]:
-        """The entries of the trash. Of those with the same former place, the oldest comes first."""
+        """Return the entries of the trash. Entries with the same former path are ordered from oldest to newest."""
 
     def directory_path(self, ino: int) -> bytes | None:
         """A directory's path, with a trailing slash unless it is the root; None if it no longer exists."""
@@ -109,22 +109,22 @@ class TrashView:
 
     def path(self, item: Removed) -> bytes | None:
         """The former path, without a leading slash; None if its directory no longer exists."""
-        above = self._directory_path(item.parent)
-        return None if above is None else above + item.name
+        parent_path = self._directory_path(item.parent)
+        return None if parent_path is None else parent_path + item.name
 
     def _directory_path(self, ino: int) -> bytes | None:
         """The path of a directory, with a trailing slash unless it is the root."""
-        way = []
+        ancestors = []
         while ino not in self._paths and (item := self._by_ino.get(ino)) is not None:
-            way.append(item)
+            ancestors.append(item)
             self._paths[ino] = None  # names from a forged dump may form a cycle
             ino = item.parent
         if ino not in self._paths:
             self._paths[ino] = self.source.directory_path(ino)
-        for item in reversed(way):
-            above = self._paths[item.parent]
-            self._paths[item.ino] = None if above is None else above + item.name + b"/"
-        return self._paths[way[0].ino if way else ino]
+        for item in reversed(ancestors):
+            parent_path = self._paths[item.parent]
+            self._paths[item.ino] = None if parent_path is None else parent_path + item.name + b"/"
+        return self._paths[ancestors[0].ino if ancestors else ino]
 
     def is_top(self, item: Removed) -> bool:
         """Whether this is the top of a removed tree: its former directory is not in the trash."""
@@ -132,27 +132,29 @@ class TrashView:
 
     def below(self, path: bytes) -> list[Removed]:
         """Everything removed at or below a path; the path of the root is empty."""
-        found = []
+        matches = []
         for item in self.items:
             old = self.path(item)
             if not path or (old is not None and (old == path or old.startswith(path + b"/"))):
-                found.append(item)
-        return found
+                matches.append(item)
+        return matches
 
     def newest(self, items: Iterable[Removed]) -> list[Removed]:
-        """The last of several removed files or directories that had the same name."""
+        """Keep only the newest of the items that had the same name in the same directory."""
         return list({(item.parent, item.name): item for item in items}.values())
 
     def restore(self, items: Sequence[Removed], to: int = 0) -> list[MoveOutcome]:
-        """Restore files and directories, with the removed directories above them. `to`: restore into this directory instead of
-        the original one. The outcomes include failures."""
+        """Restore files and directories, together with their removed ancestors, and return each move's outcome or error.
+
+        A nonzero `to` is the inode of a directory to restore into, instead of the original location.
+        """
         chosen = {item.ino: item for item in items}
         if not to:
             for item in items:
-                while (above := self._by_ino.get(item.parent)) is not None and above.ino not in chosen:
-                    chosen[above.ino] = item = above
+                while (ancestor := self._by_ino.get(item.parent)) is not None and ancestor.ino not in chosen:
+                    chosen[ancestor.ino] = item = ancestor
         moves = []
-        for item in sorted(chosen.values(), key=lambda one: self._depth(one, chosen), reverse=self.source.assembles):
+        for item in sorted(chosen.values(), key=lambda entry: self._depth(entry, chosen), reverse=self.source.assembles):
             parent = item.parent if item.parent in chosen or not to else to
             moves.append(
                 (item, admin_pb2.RestoreMove(directory=item.directory, entry=item.entry, parent=parent, name=item.name))
@@ -168,8 +170,8 @@ class TrashView:
     @staticmethod
     def _depth(item: Removed, chosen: dict[int, Removed]) -> int:
         depth = 0
-        while (above := chosen.get(item.parent)) is not None and depth < len(chosen):
-            item, depth = above, depth + 1
+        while (ancestor := chosen.get(item.parent)) is not None and depth < len(chosen):
+            item, depth = ancestor, depth + 1
         return depth
 
 

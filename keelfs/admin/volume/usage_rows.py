@@ -1,4 +1,4 @@
-"""Sums the cells of a scan up into the rows that `keelfs usage` and the dashboard show."""
+"""Aggregates the cells of a scan into the rows that `keelfs usage` and the dashboard show."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class UsageBy(StrEnum):
 
     @property
     def grouping(self) -> scan_pb2.Grouping.ValueType:
-        """What to ask the servers for. Every cell has an age and a class anyway."""
+        """The grouping to request from the servers. Age and class need none, because every cell has both."""
         return (
             scan_pb2.GROUPING_TOTAL
             if self in (UsageBy.AGE, UsageBy.CLASS)
@@ -32,7 +32,7 @@ class UsageBy(StrEnum):
 
 @dataclass(slots=True)
 class UsageRow:
-    """`id`: of a user or group. `size` leaves out the parts that are not in the bucket."""
+    """One row of a usage table. `id` is a user or group ID. `size` is in bytes, and excludes data outside the bucket."""
 
     name: str
     id: int | None = None
@@ -50,7 +50,7 @@ class UsageRow:
         self.by_part[cell.part] += cell.bytes
 
     def unused(self, days: int) -> int:
-        """The bytes that nobody has used for so many days, which must be one of AGES_DAYS."""
+        """Return the bytes that have not been used for at least `days`, which must be one of AGES_DAYS."""
         return sum(size for age, size in self.by_age.items() if age >= days)
 
 
@@ -62,16 +62,16 @@ def total(cells: Iterable[scan_pb2.UsageCell], name: str = "total") -> UsageRow:
 
 
 def rows(cells: list[scan_pb2.UsageCell], by: UsageBy) -> list[UsageRow]:
-    """The rows: ages in their order, and others with the largest first."""
+    """Group the cells into rows. Rows by age are in age order; all others are sorted by descending size."""
     if by is UsageBy.AGE:
         return [total((cell for cell in cells if cell.unused_days == days), name) for days, name in AGES_DAYS.items()]
-    named: dict[str, UsageRow] = {}
+    by_name: dict[str, UsageRow] = {}
     for cell in cells:
         name = cell.storage_class if by is UsageBy.CLASS else os.fsdecode(cell.name)
-        named.setdefault(name, UsageRow(name)).add(cell)
-    found = sorted(named.values(), key=lambda row: (-row.size, row.name))
-    for row in found:
+        by_name.setdefault(name, UsageRow(name)).add(cell)
+    sorted_rows = sorted(by_name.values(), key=lambda row: (-row.size, row.name))
+    for row in sorted_rows:
         if row.name and by in (UsageBy.USER, UsageBy.GROUP):
             row.id = int(row.name)
             row.name = (USERS if by is UsageBy.USER else GROUPS).name(row.id)
-    return found
+    return sorted_rows

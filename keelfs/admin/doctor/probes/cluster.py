@@ -1,5 +1,7 @@
-"""Probes of a cluster. They first ask for the caller's grants, and then make only the calls that these allow: the servers count
-and log every refusal."""
+"""Probes of a cluster.
+
+They first fetch the caller's grants and then make only permitted calls, because the servers count and log every refusal.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +36,11 @@ _T = TypeVar("_T")
 _VOLUMES_MAX: Final = 8
 _ALL_MOUNTS: Final = activity_pb2.MountsRequest(limit=500)
 _CLOCK_READINGS: Final = 3
-_OF_OPERATORS: Final = (facts.HealthFacts, facts.NodeClock, facts.Versions, facts.Hints)
+_OPERATOR_FACTS: Final = (facts.HealthFacts, facts.NodeClock, facts.Versions, facts.Hints)
 
 
 class ClusterProbes:
-    """Probes a cluster. `replies`: what the nodes have answered, for a bundle, by the name of its file."""
+    """Probes a cluster. `replies` keeps the nodes' replies for the support bundle, by file name."""
 
     def __init__(self, probes: Probes, scope: DoctorScope, remote: Remote) -> None:
         self.replies: dict[str, Probe[Message]] = {}
@@ -49,31 +51,31 @@ class ClusterProbes:
 
     def observe(self) -> None:
         if self._remote.lacks_credentials:
-            why = "this command lacks the mount's credentials; run it as the user who has mounted it, or give the same options"
-            self._probes.note(facts.HealthFacts, "", facts.Unknown(why))
-            self._probes.note(facts.StoreFacts, "", facts.Unknown(why))
+            reason = "this command lacks the mount's credentials; run it as the user who mounted it, or give the same options"
+            self._probes.note(facts.HealthFacts, "", facts.Unknown(reason))
+            self._probes.note(facts.StoreFacts, "", facts.Unknown(reason))
             return
         roles = self._roles()
-        may_look = roles is None or bool(roles & {Role.ADMIN, Role.OPERATOR})
-        view = self._look() if may_look else facts.Unknown("this needs a certificate with the role operator or admin")
+        is_operator = roles is None or bool(roles & {Role.ADMIN, Role.OPERATOR})
+        view = self._fetch_view() if is_operator else facts.Unknown("this needs a certificate with the role operator or admin")
         if isinstance(view, facts.Unknown):
             self._observe_named_nodes()
         else:
             self._observe_view(view)
         has_session = self._observe_volumes(roles)
         if isinstance(view, facts.Unknown):
-            # Where mounts work, a firewall may well block the admin port.
+            # If a session could be opened, the cluster is up, and a firewall may just be blocking the admin port.
             is_down = view.failed and not has_session
-            for kind in _OF_OPERATORS:
-                self._probes.note(kind, "", facts.Unknown("no node has answered" if is_down else view.why))
-            self._probes.note(facts.HealthFacts, "", facts.Unknown(view.why, failed=is_down, down=is_down))
+            for kind in _OPERATOR_FACTS:
+                self._probes.note(kind, "", facts.Unknown("no node has answered" if is_down else view.reason))
+            self._probes.note(facts.HealthFacts, "", facts.Unknown(view.reason, failed=is_down, down=is_down))
 
     def _client(self, addresses: str | Sequence[str]) -> contextlib.closing[AdminClient]:
         remote = self._remote
         return contextlib.closing(AdminClient(addresses, self._probes.limit_s, tls=remote.tls, insecure=remote.insecure))
 
     def _ask(self, address: str, call: Callable[[AdminClient], _T], steps: int = 2) -> Probe[_T]:
-        """Start a probe that calls one node. A failure only skips the check: `health` reports it."""
+        """Start a probe that calls one node. A failure only skips the check, because the `health` check reports it."""
 
         def ask() -> _T | facts.Unknown:
             try:
@@ -98,24 +100,26 @@ class ClusterProbes:
         if tls.cert is None or tls.key is None:
             return {Role.MOUNT}
         credentials.observe_files(probes, tls.ca, tls.cert, tls.key)
-        own = probes.start(partial(describe, tls.cert)).result()
-        if isinstance(own, facts.Unknown) or own.kind != "client":  # a cluster's own nodes need no grant
+        certificate = probes.start(partial(describe, tls.cert)).result()
+        if isinstance(certificate, facts.Unknown) or certificate.kind != "client":  # a cluster's own nodes need no grant
             return None
-        why = ""
-        for asked in [self._ask(at, lambda client: client.grants(own.name), steps=1) for at in self._remote.admins]:
-            if not isinstance(reply := asked.result(), facts.Unknown):
-                found = facts.Grants(own.name, tuple(map(grant.decode, reply.grants_json)), time.time())
-                probes.note(facts.Grants, own.name, found)
-                return {one.role for one in found.grants if not one.has_expired(found.now_s)}
-            why = reply.why
-        probes.note(facts.Grants, own.name, facts.Unknown(why))
+        reason = ""
+        for probe in [
+            self._ask(address, lambda client: client.grants(certificate.name), steps=1) for address in self._remote.admins
+        ]:
+            if not isinstance(reply := probe.result(), facts.Unknown):
+                fact = facts.Grants(certificate.name, tuple(map(grant.decode, reply.grants_json)), time.time())
+                probes.note(facts.Grants, certificate.name, fact)
+                return {own_grant.role for own_grant in fact.grants if not own_grant.has_expired(fact.now_s)}
+            reason = reply.reason
+        probes.note(facts.Grants, certificate.name, facts.Unknown(reason))
         return None
 
-    def _look(self) -> ClusterView | facts.Unknown:
+    def _fetch_view(self) -> ClusterView | facts.Unknown:
         view = self._probes.start(partial(cluster_view.look_at_groups, self._remote.admins, self._client), steps=4).result()
-        if isinstance(view, facts.Unknown) or not view.cluster_id:  # without the first Raft group, nobody tells the ID
+        if isinstance(view, facts.Unknown) or not view.cluster_id:  # only the first Raft group reports the ID
             return view
-        if self._remote.cluster_id not in ("", *(one.cluster_id for one in view.groups)):
+        if self._remote.cluster_id not in ("", *(group.cluster_id for group in view.groups)):
             return facts.Unknown(f"another cluster answers at {self._remote.admins[0]}; name this one's address with --admin")
         return view
 
@@ -145,10 +149,10 @@ class ClusterProbes:
                 self.replies[f"status-{node.name}"] = self._ask(node.admin, AdminClient.status)
                 self.replies[f"members-{node.name}"] = self._ask(node.admin, AdminClient.members)
                 probes.observe(facts.NodeClock, node.name, self._ask(node.admin, _clock).result, steps=3)
-        for one in view.others:
-            self._observe_group(one)
+        for group in view.others:
+            self._observe_group(group)
         leader = next((node.admin for node in view.nodes if node.name == view.leader and node.answers), "")
-        if not leader and not any(one.leader for one in view.others):
+        if not leader and not any(group.leader for group in view.others):
             probes.note(facts.Versions, "", _versions(view, None))
             probes.note(facts.Hints, "", facts.Unknown("there is no leader"))
             return
@@ -163,13 +167,13 @@ class ClusterProbes:
         self.replies |= {"volumes": self._volumes, "activity": overview, "mounts": mounts}
         probes.observe(facts.Versions, "", partial(_versions, view, mounts), steps=3)
         probes.observe(facts.Hints, "", partial(_hints, overview), steps=3)
-        for one in view.groups:
-            if one.leader:
-                mirror = self._ask(one.leader_first[0], AdminClient.mirror_status)
-                self.replies["mirror" if one.group <= FIRST else f"mirror-group-{one.group}"] = mirror
+        for group in view.groups:
+            if group.leader:
+                mirror = self._ask(group.leader_first[0], AdminClient.mirror_status)
+                self.replies["mirror" if group.group <= FIRST else f"mirror-group-{group.group}"] = mirror
 
     def _observe_group(self, view: ClusterView) -> None:
-        """Probe the nodes of a further Raft group, which has its own ports but shares the machines with the first."""
+        """Probe the nodes of an additional Raft group, which has its own ports but runs on the first group's machines."""
         for node in view.nodes:
             if node.answers:
                 client = parse_address(node.client).told_by(self._remote.clients[0])
@@ -192,17 +196,17 @@ class ClusterProbes:
         """Probe the volumes and their stores. Returns whether a session could be opened."""
         remote = self._remote
         if roles is not None and not roles & {Role.ADMIN, Role.MOUNT}:
-            urls, why = [], "this needs a grant to mount"
+            urls, reason = [], "this needs a grant to mount"
         elif remote.url is not None:
-            urls, why = [remote.url], ""
+            urls, reason = [remote.url], ""
         else:
-            urls, why = self._volume_urls(), "no volume is known; name one in the URL"
+            urls, reason = self._volume_urls(), "no volume is known; name one in the URL"
         if not urls:
-            self._probes.note(facts.StoreFacts, "", facts.Unknown(why))
+            self._probes.note(facts.StoreFacts, "", facts.Unknown(reason))
         return store.observe(self._probes, remote, urls, needs_keys=not self._scope.is_running_here)
 
     def _volume_urls(self) -> list[VolumeUrl]:
-        """One volume for each store and way to access it."""
+        """Return the URL of one volume for each combination of store and data access mode."""
         if self._volumes is None or isinstance(reply := self._volumes.result(), facts.Unknown):
             return []
         by_store: dict[tuple[str, str], str] = {}
@@ -211,34 +215,37 @@ class ClusterProbes:
                 settings = VolumeSettings.parse(volume.settings_json)
                 by_store.setdefault((settings.store_url, settings.data_access), volume.name)
         names = list(by_store.values())
-        if left := names[_VOLUMES_MAX:]:
+        if unchecked := names[_VOLUMES_MAX:]:
             self._probes.note(
-                facts.StoreFacts, "", facts.Unknown(f"{len(left)} more stores; name a volume in the URL to check one")
+                facts.StoreFacts, "", facts.Unknown(f"{len(unchecked)} more stores; name a volume in the URL to check one")
             )
         return [VolumeUrl(self._remote.clients, name) for name in names[:_VOLUMES_MAX]]
 
 
 def _clock(client: AdminClient) -> facts.NodeClock:
-    """Measure a node's clock offset. It is read at some moment of a call, so the shortest of several calls is used."""
+    """Measure a node's clock offset.
+
+    The node reads its clock at an unknown moment during a call, so the shortest of several calls gives the smallest error.
+    """
     readings = []
     for _ in range(_CLOCK_READINGS):
         before_s = time.time()
-        theirs_s = client.status().time_ns / 1e9
+        node_time_s = client.status().time_ns / 1e9
         after_s = time.time()
-        readings.append(facts.NodeClock(theirs_s - (before_s + after_s) / 2, (after_s - before_s) / 2))
-    return min(readings, key=lambda one: one.error_s)
+        readings.append(facts.NodeClock(node_time_s - (before_s + after_s) / 2, (after_s - before_s) / 2))
+    return min(readings, key=lambda reading: reading.error_s)
 
 
 def _versions(view: ClusterView, mounts: Probe[activity_pb2.MountsReply] | None) -> facts.Versions:
     reply = mounts.result() if mounts is not None else facts.Unknown("")
-    of_mounts = () if isinstance(reply, facts.Unknown) else tuple(one.version for one in reply.mounts if one.version)
-    of_nodes = dict.fromkeys((node.name, node.version) for one in view.groups for node in one.nodes if node.answers)
-    return facts.Versions(__version__, tuple(of_nodes), of_mounts)
+    mount_versions = () if isinstance(reply, facts.Unknown) else tuple(mount.version for mount in reply.mounts if mount.version)
+    node_versions = dict.fromkeys((node.name, node.version) for group in view.groups for node in group.nodes if node.answers)
+    return facts.Versions(__version__, tuple(node_versions), mount_versions)
 
 
 def _hints(overview: Probe[activity_pb2.OverviewReply]) -> facts.Hints | facts.Unknown:
     reply = overview.result()
     if isinstance(reply, facts.Unknown):
         return reply
-    in_verdict = set(ProblemKind)
-    return facts.Hints(tuple((hint.text, hint.advice) for hint in reply.hints if hint.cause not in in_verdict))
+    reported_by_health = set(ProblemKind)
+    return facts.Hints(tuple((hint.text, hint.advice) for hint in reply.hints if hint.cause not in reported_by_health))

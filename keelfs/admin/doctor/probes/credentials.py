@@ -32,15 +32,16 @@ def observe_token_file(probes: Probes, path: Path) -> None:
 
 
 def certificate(chain: Sequence[Certificate], ca: Path) -> facts.CertificateFacts:
-    """The facts about a certificate. `chain` holds it, followed by any intermediate ones. Raises CertificateError."""
-    own = chain[0]
-    issuers = [one for one in (*load_certificates(ca), *chain[1:]) if issued_by(own, (one,))]
-    expires = min(own.not_valid_after_utc, max((one.not_valid_after_utc for one in issuers), default=own.not_valid_after_utc))
-    hosts, uris = alternative_names(own)
+    """Return the facts about the first certificate in `chain`; the others are intermediates. Raises CertificateError."""
+    leaf = chain[0]
+    issuers = [issuer for issuer in (*load_certificates(ca), *chain[1:]) if issued_by(leaf, (issuer,))]
+    issuer_expires = max((issuer.not_valid_after_utc for issuer in issuers), default=leaf.not_valid_after_utc)
+    expires = min(leaf.not_valid_after_utc, issuer_expires)
+    hosts, uris = alternative_names(leaf)
     return facts.CertificateFacts(
-        owner=" and ".join(map(str, principals(uris))) or common_name(own.subject),
-        ca=common_name(own.issuer),
-        starts_s=int(own.not_valid_before_utc.timestamp()),
+        owner=" and ".join(map(str, principals(uris))) or common_name(leaf.subject),
+        ca=common_name(leaf.issuer),
+        starts_s=int(leaf.not_valid_before_utc.timestamp()),
         expires_s=int(expires.timestamp()),
         now_s=time.time(),
         is_trusted=bool(issuers),

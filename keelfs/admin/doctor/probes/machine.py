@@ -38,7 +38,7 @@ from keelfs.raft.offline import diverged
 _TIME_ERROR: Final = 5  # adjtimex(2)
 _TIMEX_BYTES: Final = 512  # more than struct timex has on any machine
 _REQUEST_BYTES: Final = 1 << 16  # the kernel refuses reads with a buffer below 8 KiB
-_TRIAL_S: Final = 20.0  # at least: a trial that is cut short would leave a dead mount
+_TRIAL_S: Final = 20.0  # minimum timeout: an interrupted trial mount would leave a dead mount behind
 _FSYNCS: Final = 5
 _BLOCKERS: Final = {
     diverged.FILE_NAME: "its state differs from that of the other nodes",
@@ -61,13 +61,16 @@ def observe(probes: Probes, scope: DoctorScope) -> None:
         probes.observe(facts.Descriptors, data, partial(_server_descriptors, data))
         probes.observe(facts.SpaceFacts, data, partial(space, "data", data))
         probes.observe(facts.FsyncFacts, data, partial(_fsync, data), steps=2)
-    for node in [probes.start(partial(node_settings.read, one.path)) for one in scope.directories]:
-        if isinstance(found := node.result(), node_settings.NodeSettings) and found.tls_ca:
-            credentials.observe_files(probes, Path(found.tls_ca), Path(found.tls_cert), Path(found.tls_key))
+    for probe in [probes.start(partial(node_settings.read, directory.path)) for directory in scope.directories]:
+        if isinstance(node := probe.result(), node_settings.NodeSettings) and node.tls_ca:
+            credentials.observe_files(probes, Path(node.tls_ca), Path(node.tls_cert), Path(node.tls_key))
 
 
 def _fuse(*, needed: bool) -> facts.Fuse:
-    """Mount an empty directory and read the kernel's offer. A version number would not show what was backported."""
+    """Mount an empty directory, and read the features that the kernel offers in FUSE_INIT.
+
+    The kernel's version number would not reveal backported features.
+    """
     options = kernel_mount.MountOptions(fsname="doctor", subtype="keelfs-doctor", allow_other=False)
     path = tempfile.mkdtemp(prefix="keelfs-doctor-")
     try:
@@ -75,7 +78,7 @@ def _fuse(*, needed: bool) -> facts.Fuse:
         try:
             request = os.read(mounted.fd, _REQUEST_BYTES)
         finally:
-            mounted.close()  # first, so that nothing can wait for an answer
+            mounted.close()  # close first, so that no request can block waiting for a reply
             mounted.unmount()
     except ClientError as error:
         return facts.Fuse(error=str(error), needed=needed)
@@ -87,7 +90,8 @@ def _fuse(*, needed: bool) -> facts.Fuse:
 
 
 def _user_mounts() -> facts.UserMounts:
-    program, allowed = shutil.which("fusermount3") or "", False
+    program = shutil.which("fusermount3") or ""
+    allowed = False
     with contextlib.suppress(OSError):
         allowed = "user_allow_other" in map(str.strip, Path("/etc/fuse.conf").read_text(errors="replace").splitlines())
     return facts.UserMounts(os.geteuid() == 0, program, bool(program and os.stat(program).st_mode & stat.S_ISUID), allowed)
@@ -96,14 +100,16 @@ def _user_mounts() -> facts.UserMounts:
 def _python() -> facts.Python:
     # Distributions optimize their interpreter, and not all of them record it.
     is_optimised = sys.base_prefix == "/usr" or "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
-    kinds = {"protobuf": api_implementation.Type()}
-    return facts.Python(platform.python_version(), is_optimised, tuple(name for name in kinds if kinds[name] == "python"))
+    implementations = {"protobuf": api_implementation.Type()}
+    return facts.Python(
+        platform.python_version(), is_optimised, tuple(name for name in implementations if implementations[name] == "python")
+    )
 
 
 def _memory() -> facts.MemoryFacts:
     kib = dict(re.findall(r"(\w+):\s+(\d+) kB", Path("/proc/meminfo").read_text()))
     sizes = [int(kib[name]) << 10 for name in ("MemAvailable", "MemTotal")]
-    with contextlib.suppress(OSError, ValueError):  # a container's limit; "max" is none
+    with contextlib.suppress(OSError, ValueError):  # apply a container's limit; "max" means unlimited
         limit = int(Path("/sys/fs/cgroup/memory.max").read_text())
         sizes = [min(size, limit) for size in sizes]
     return facts.MemoryFacts(*sizes)
@@ -115,7 +121,7 @@ def _clock_sync() -> facts.ClockSync | facts.Unknown:
 
 
 def _server(directory: DataDirectory) -> facts.ServerFacts:
-    blocker = next((why for name, why in _BLOCKERS.items() if (directory.path / name).exists()), "")
+    blocker = next((reason for name, reason in _BLOCKERS.items() if (directory.path / name).exists()), "")
     with contextlib.suppress(OSError):  # only its owner can read the file
         if not blocker and copy_guard.is_copy(directory.path):
             blocker = f"{directory.path} is a copy of a data directory"
@@ -129,7 +135,7 @@ def _server(directory: DataDirectory) -> facts.ServerFacts:
 
 def _server_descriptors(data: Path) -> facts.Descriptors | facts.Unknown:
     pid = processes.holder(data / LOCK)
-    return facts.Unknown("no server runs") if pid is None else descriptors(pid, is_server=True)
+    return facts.Unknown("no server is running") if pid is None else descriptors(pid, is_server=True)
 
 
 def descriptors(pid: int, *, is_server: bool) -> facts.Descriptors | facts.Unknown:
@@ -137,18 +143,18 @@ def descriptors(pid: int, *, is_server: bool) -> facts.Descriptors | facts.Unkno
         limit = Path(f"/proc/{pid}/limits").read_text().partition("Max open files")[2].split()[0]
         return facts.Descriptors(pid, is_server, int(limit), len(os.listdir(f"/proc/{pid}/fd")))
     except (FileNotFoundError, ProcessLookupError, IndexError):
-        return facts.Unknown(f"process {pid} has ended, or runs in a container")
+        return facts.Unknown(f"process {pid} has exited, or runs in a container")
     except PermissionError:
-        return facts.Unknown(f"only root may look at process {pid}: it is another user's, or has a volume's key")
+        return facts.Unknown(f"only root may inspect process {pid}: it belongs to another user, or holds a volume key")
 
 
 def space(use: str, path: Path, free_share: float = 0.0) -> facts.SpaceFacts:
-    found = os.statvfs(path)
-    return facts.SpaceFacts(use, found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize, free_share)
+    usage = os.statvfs(path)
+    return facts.SpaceFacts(use, usage.f_bavail * usage.f_frsize, usage.f_blocks * usage.f_frsize, free_share)
 
 
 def _fsync(directory: Path) -> facts.FsyncFacts:
-    """Time fdatasync by overwriting one block of a file without a name, as the log overwrites preallocated space."""
+    """Time fdatasync after overwriting one block of a temporary file, just as the log overwrites preallocated space."""
     durations_s, block = [], os.urandom(4096)
     with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(_FSYNCS):

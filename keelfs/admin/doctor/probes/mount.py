@@ -19,30 +19,30 @@ from keelfs.config.mounted import MountRecord
 from keelfs.config.target import MountTableEntry, keelfs_mounts
 from keelfs.protos.report_pb2 import MountReport
 
-_REPORTED: Final = tuple(field.name for field in fields(facts.MountState) if field.name != "own_version")
+_REPORTED_FIELDS: Final = tuple(field.name for field in fields(facts.MountState) if field.name != "own_version")
 
 
 def served_at(mount: MountTableEntry) -> Path:
-    """The mountpoint that the mount's process knows. That of a bind mount is another one."""
+    """Return the mountpoint that the mount's process serves. For a bind mount, this is the original mountpoint."""
     if MountRecord(mount.mountpoint).pid() is not None:
         return mount.mountpoint
-    same = (one.mountpoint for one in keelfs_mounts() if _device(one.mountpoint) == _device(mount.mountpoint))
-    return next((path for path in same if MountRecord(path).pid() is not None), mount.mountpoint)
+    same_device = (other.mountpoint for other in keelfs_mounts() if _device(other.mountpoint) == _device(mount.mountpoint))
+    return next((path for path in same_device if MountRecord(path).pid() is not None), mount.mountpoint)
 
 
 def _device(mountpoint: Path) -> str:
-    found = mounted_at(str(mountpoint))
-    return found.device if found is not None else "0:0"
+    entry = mounted_at(str(mountpoint))
+    return entry.device if entry is not None else "0:0"
 
 
 def observe(probes: Probes, mount: MountTableEntry) -> Probe[MountReport]:
-    """Start the probes of a mount, and return the one for its report."""
-    path, served = mount.mountpoint, served_at(mount)
-    record = MountRecord(served)
+    """Start the probes of a mount, and return the probe that fetches its report."""
+    path, served_path = mount.mountpoint, served_at(mount)
+    record = MountRecord(served_path)
     pid = record.pid()
-    report = probes.start(partial(_report, served, probes.limit_s))
-    answer = probes.start(partial(_statfs, path))
-    probes.observe(facts.Liveness, path, partial(_liveness, mount, pid, answer, report), steps=2)
+    report = probes.start(partial(_report, served_path, probes.limit_s))
+    statfs = probes.start(partial(_statfs, path))
+    probes.observe(facts.Liveness, path, partial(_liveness, mount, pid, statfs, report), steps=2)
     probes.observe(facts.MountState, path, partial(_state, report), steps=2)
     if pid is None:
         return report
@@ -62,22 +62,22 @@ def observe(probes: Probes, mount: MountTableEntry) -> Probe[MountReport]:
 def _statfs(path: Path) -> int | facts.Unknown:
     """Call statfs(2), which the kernel never answers from a cache, and return the errno or 0."""
     try:
-        is_asked = os.statvfs(path).f_bsize > 0
+        reached_mount = os.statvfs(path).f_bsize > 0
     except OSError as error:
         return error.errno or 0
-    return 0 if is_asked else facts.Unknown("only the user who has mounted it can access it; run this as that user")
+    return 0 if reached_mount else facts.Unknown("only the user who mounted it can access it; run this as that user")
 
 
 def _liveness(
-    mount: MountTableEntry, pid: int | None, answer: Probe[int], report: Probe[MountReport]
+    mount: MountTableEntry, pid: int | None, statfs: Probe[int], report: Probe[MountReport]
 ) -> facts.Liveness | facts.Unknown:
-    found = answer.result()
-    if isinstance(found, facts.Unknown) and not found.failed:
-        return found
+    statfs_errno = statfs.result()
+    if isinstance(statfs_errno, facts.Unknown) and not statfs_errno.failed:
+        return statfs_errno
     return facts.Liveness(
         str(mount.mountpoint),
         mount.source,
-        None if isinstance(found, facts.Unknown) else found,
+        None if isinstance(statfs_errno, facts.Unknown) else statfs_errno,
         int(_device(mount.mountpoint).partition(":")[2]),
         pid,
         is_stopped=pid is not None and _is_stopped(pid),
@@ -100,10 +100,10 @@ def _report(mountpoint: Path, limit_s: float) -> MountReport | facts.Unknown:
 
 
 def _state(report: Probe[MountReport]) -> facts.MountState | facts.Unknown:
-    found = report.result()
-    if isinstance(found, facts.Unknown):
-        return facts.Unknown(f"the mount gives no report: {found.why}")
-    return facts.MountState(own_version=__version__, **{name: getattr(found, name) for name in _REPORTED})
+    reply = report.result()
+    if isinstance(reply, facts.Unknown):
+        return facts.Unknown(f"cannot get the mount's report: {reply.reason}")
+    return facts.MountState(own_version=__version__, **{name: getattr(reply, name) for name in _REPORTED_FIELDS})
 
 
 def _cache_space(cache: Path, free_share: float) -> facts.SpaceFacts | facts.Unknown:

@@ -1,4 +1,4 @@
-"""Probes of the way to one node. They need no grant, and the node neither counts nor logs them."""
+"""Probes of the network path to one node. They need no grant, and the node neither counts nor logs them."""
 
 from __future__ import annotations
 
@@ -32,31 +32,33 @@ _CONNECTIONS: Final = 3
 _POLL_S: Final = 0.01
 
 
-class _Visit(NamedTuple):
+class _ConnectionTest(NamedTuple):
     route: facts.RouteFacts | facts.Unknown
     certificate: facts.CertificateFacts | None
 
 
 def observe(probes: Probes, name: str, ports: Sequence[facts.PortFacts], ca: Path | None) -> None:
-    """Start the probes of a node's client port, admin port, and perhaps peer port. `ca`: None without TLS."""
+    """Start the probes of a node. `ports` holds its client, admin and optionally peer port. `ca` is None without TLS."""
     trips = [probes.start(partial(_round_trip_s, port.address, probes.limit_s), steps=2) for port in ports]
-    visit = probes.start(partial(_visit, ports[0].address, ca, probes.limit_s), steps=3)
-    probes.observe(facts.ReachabilityFacts, name, partial(_ports, ports, trips, visit), steps=4)
-    probes.observe(facts.RouteFacts, name, partial(_route, visit), steps=4)
+    connection_test = probes.start(partial(_test_connection, ports[0].address, ca, probes.limit_s), steps=3)
+    probes.observe(facts.ReachabilityFacts, name, partial(_ports, ports, trips, connection_test), steps=4)
+    probes.observe(facts.RouteFacts, name, partial(_route, connection_test), steps=4)
     if ca is not None:
         probes.observe(
-            facts.CertificateFacts, name, partial(_certificate, visit, parse_address(ports[1].address).host), steps=4
+            facts.CertificateFacts, name, partial(_certificate, connection_test, parse_address(ports[1].address).host), steps=4
         )
 
 
-def _ports(ports: Sequence[facts.PortFacts], trips: Sequence[Probe[float]], visit: Probe[_Visit]) -> facts.ReachabilityFacts:
+def _ports(
+    ports: Sequence[facts.PortFacts], trips: Sequence[Probe[float]], connection_test: Probe[_ConnectionTest]
+) -> facts.ReachabilityFacts:
     results = [trip.result() for trip in trips]
-    if not isinstance(results[0], facts.Unknown) and isinstance(visited := visit.result(), facts.Unknown):
-        results[0] = visited
+    if not isinstance(results[0], facts.Unknown) and isinstance(outcome := connection_test.result(), facts.Unknown):
+        results[0] = outcome
     return facts.ReachabilityFacts(
         tuple(
-            port._replace(error=found.why) if isinstance(found, facts.Unknown) else port._replace(round_trip_s=found)
-            for port, found in zip(ports, results, strict=True)
+            port._replace(error=result.reason) if isinstance(result, facts.Unknown) else port._replace(round_trip_s=result)
+            for port, result in zip(ports, results, strict=True)
         )
     )
 
@@ -64,16 +66,16 @@ def _ports(ports: Sequence[facts.PortFacts], trips: Sequence[Probe[float]], visi
 _UNREACHED: Final = facts.Unknown("its client port does not work")
 
 
-def _route(visit: Probe[_Visit]) -> facts.RouteFacts | facts.Unknown:
-    found = visit.result()
-    return _UNREACHED if isinstance(found, facts.Unknown) else found.route
+def _route(connection_test: Probe[_ConnectionTest]) -> facts.RouteFacts | facts.Unknown:
+    outcome = connection_test.result()
+    return _UNREACHED if isinstance(outcome, facts.Unknown) else outcome.route
 
 
-def _certificate(visit: Probe[_Visit], admin_host: str) -> facts.CertificateFacts | facts.Unknown:
-    found = visit.result()
-    if isinstance(found, facts.Unknown) or found.certificate is None:
+def _certificate(connection_test: Probe[_ConnectionTest], admin_host: str) -> facts.CertificateFacts | facts.Unknown:
+    outcome = connection_test.result()
+    if isinstance(outcome, facts.Unknown) or outcome.certificate is None:
         return _UNREACHED
-    return replace(found.certificate, used_at=admin_host, is_trusted=True)  # the handshake has verified it
+    return replace(outcome.certificate, used_at=admin_host, is_trusted=True)  # the handshake has verified it
 
 
 def _connect(address: str, limit_s: float) -> socket.socket:
@@ -86,7 +88,7 @@ def _tcp_info(connection: socket.socket) -> tuple[int, ...]:
 
 
 def _round_trip_s(address: str, limit_s: float) -> float | facts.Unknown:
-    """The shortest round trip to an address as the kernel measures it, so that this process's load does not count."""
+    """Return the shortest round-trip time to an address, as measured by the kernel to exclude this process's load."""
     trips_us = []
     for _ in range(_CONNECTIONS):
         try:
@@ -97,11 +99,11 @@ def _round_trip_s(address: str, limit_s: float) -> float | facts.Unknown:
     return min(trips_us) / 1e6
 
 
-def _visit(address: str, ca: Path | None, limit_s: float) -> _Visit | facts.Unknown:
+def _test_connection(address: str, ca: Path | None, limit_s: float) -> _ConnectionTest | facts.Unknown:
     host = parse_address(address).host
     with _connect(address, limit_s) as plain:
         if ca is None:
-            return _Visit(_send_large(plain, host, limit_s), None)
+            return _ConnectionTest(_send_large(plain, host, limit_s), None)
         try:
             secure = ClientTlsFiles(ca).context().current().wrap_socket(plain)
         except TimeoutError:
@@ -109,16 +111,17 @@ def _visit(address: str, ca: Path | None, limit_s: float) -> _Visit | facts.Unkn
         except ssl.SSLError as error:
             return facts.Unknown(f"TLS fails: {getattr(error, 'verify_message', '') or error.reason}")
         with secure:
-            shown = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
-            return _Visit(_send_large(secure, host, limit_s), credentials.certificate([shown], ca))
+            peer_certificate = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
+            return _ConnectionTest(_send_large(secure, host, limit_s), credentials.certificate([peer_certificate], ca))
 
 
 def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.RouteFacts | facts.Unknown:
     """Send a large frame and wait until TCP acknowledges it. The last byte is withheld, so the node never reads the frame."""
-    until_s, arrived = time.monotonic() + limit_s, False
+    deadline_s = time.monotonic() + limit_s
+    arrived = False
     try:
         connection.sendall(MAGIC + framed(bytes(_LARGE_BYTES))[:-1])
-        while not (arrived := not _unacknowledged(connection)) and time.monotonic() < until_s:
+        while not (arrived := not _unacknowledged(connection)) and time.monotonic() < deadline_s:
             connection.getpeername()  # raises after a reset
             time.sleep(_POLL_S)
     except TimeoutError:

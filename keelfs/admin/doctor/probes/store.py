@@ -1,7 +1,7 @@
-"""Probes of a volume as a mount would meet it: a session at the leader, then the object stores.
+"""Probes that access a volume as a mount would: they open a session at the leader, then test the object stores.
 
 The probe object is `probe-RANDOM` at the top of the store, as at the start of a mount. That is outside every volume's prefix,
-so gc and fsck never see it, even if it stays behind.
+so gc and fsck never see it, even if it is left behind.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ _READS: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class _Attached:
-    """What a session has shown. `signed`: presigned URLs of a missing object, one for each store, or why there are none."""
+    """The information that a test session returned.
+
+    `signed` holds a presigned URL of a nonexistent object for each store, or the reason why signing failed.
+    """
 
     settings: VolumeSettings
     terms: Terms
@@ -52,28 +55,33 @@ class _Attached:
 
 
 def observe(probes: Probes, remote: Remote, urls: Sequence[VolumeUrl], *, needs_keys: bool) -> bool:
-    """Probe sessions and stores; return whether a session opened. `needs_keys`: missing store credentials are a problem."""
+    """Probe sessions and stores, and return whether any session could be opened.
+
+    With `needs_keys`, missing store credentials are reported as a problem instead of skipping the check.
+    """
     sessions = {url: probes.start(partial(_attach, remote, url, probes.limit_s), steps=4) for url in urls}
     for url, session in sessions.items():
         name = f"{url.volume}/{url.subdir.decode(errors='replace')}".rstrip("/")
-        if isinstance(found := session.result(), facts.Unknown):
-            probes.note(facts.SessionFacts, name, found)
+        if isinstance(attached := session.result(), facts.Unknown):
+            probes.note(facts.SessionFacts, name, attached)
             probes.note(facts.StoreFacts, name, facts.Unknown("without a session, the volume's store is not known"))
         else:
-            probes.note(facts.SessionFacts, name, facts.SessionFacts(found.terms))
-            _observe_stores(probes, url.volume, found, writes=not (remote.read_only or found.terms.read_only), keys=needs_keys)
+            probes.note(facts.SessionFacts, name, facts.SessionFacts(attached.terms))
+            _observe_stores(
+                probes, url.volume, attached, writes=not (remote.read_only or attached.terms.read_only), keys=needs_keys
+            )
     return any(isinstance(session.result(), _Attached) for session in sessions.values())
 
 
 def _attach(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached | facts.Unknown:
     try:
-        return asyncio.run(_visit(remote, url, limit_s))
+        return asyncio.run(_test_session(remote, url, limit_s))
     except ClientError as error:
         is_full = error.errno == errno.EUSERS
         return facts.Unknown(str(error), failed=not is_full, down=not is_full and error.exit_code == ExitCode.UNAVAILABLE)
 
 
-async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
+async def _test_session(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
     meta = await MetaClient.connect(
         url,
         f"{socket.gethostname()}: keelfs doctor (process {os.getpid()})",
@@ -83,7 +91,7 @@ async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
         options=meta_pb2.Attach(diagnostic=True, consistency=meta_pb2.LOCAL),  # LOCAL: a mirror need not ask its source
     )
     async with meta:
-        await asyncio.sleep(0)  # the client begins to serve its stream; otherwise `close` would leave the session open
+        await asyncio.sleep(0)  # let the client start serving its stream, or `close` would leave the session open
         signed: tuple[str, ...] | facts.Unknown = ()
         if (source := UrlSource(meta, time.monotonic)).is_used:
             try:
@@ -106,10 +114,10 @@ def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes:
     prefix = settings.objects(volume).prefix
     for url in stores:
         if not is_local(url):
-            prefixes = [one for _, one in settings.objects(volume).prefixes()]
+            prefixes = [origin_prefix for _, origin_prefix in settings.objects(volume).prefixes()]
             probes.observe(facts.StorePolicies, url, partial(_policies, url, prefixes, 3 * probes.limit_s), steps=4)
     for url in stores[len(attached.signed) :]:
-        # At a mirror, the source's store may be away; the record of ownership is there.
+        # A mirror skips the ownership check, because the record is in the source's store, which may be unavailable.
         owner_id = None if settings.mirror_store else ownership.OwnerId(attached.cluster, settings.uuid)
         direct = partial(_direct, url, prefix, owner_id, writes=writes and url != settings.previous_store, needs_keys=keys)
         probes.observe(facts.StoreFacts, url, direct, steps=3)
@@ -143,8 +151,8 @@ def _direct(
             latency_s = _fastest_s(partial(store.probe, ownership.record_key(prefix)))
             return facts.StoreFacts("write" if writes else "read", latency_s, foreign)
     except NoCredentials:
-        why = f"this command has no credentials for the store; as for a mount, set {BucketUrl.of(url).cloud.credentials}"
-        return facts.Unknown(why, failed=needs_keys)
+        reason = f"this command has no credentials for the store; as for a mount, set {BucketUrl.of(url).cloud.credentials}"
+        return facts.Unknown(reason, failed=needs_keys)
 
 
 def _presigned(signed: str) -> facts.StoreFacts:
@@ -180,5 +188,6 @@ def _clock(url: str, signed: str) -> facts.StoreClock | facts.Unknown:
         date_s = client.date_s(endpoint)
         after_s = time.time()
     if date_s is None:
-        return facts.Unknown("the store does not tell its time")
-    return facts.StoreClock(date_s + 0.5 - (before_s + after_s) / 2, 0.5 + (after_s - before_s) / 2)  # it has whole seconds
+        return facts.Unknown("the store does not report its time")
+    # The Date header has only whole seconds, so assume the middle of the second.
+    return facts.StoreClock(date_s + 0.5 - (before_s + after_s) / 2, 0.5 + (after_s - before_s) / 2)

@@ -1,1 +1,1 @@
-"""Judges the facts. Rules are pure: they read no clock, file or network."""
+"""Evaluates the facts. Rules are pure: they read no clock, file or network."""

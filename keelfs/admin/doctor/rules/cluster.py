@@ -17,12 +17,12 @@ from keelfs.metaserver.access.tokens import SKEW_S
 
 _ROUND_TRIP_MAX_S: Final = 0.02
 _NAMED_MAX: Final = 10
-_MTU_MIN: Final = 1280  # what IPv6 requires; tunnels leave more
+_MTU_MIN: Final = 1280  # the minimum for IPv6; even tunnels have a larger MTU
 _OFFSET_MAX_S: Final = 2.0
 
 
 def _findings(verdict: HealthVerdict, kinds: Container[ProblemKind]) -> Verdicts:
-    """Show a part of the verdict. The checks `health`, `backups` and `mirror` together show all of it."""
+    """Yield the verdict's findings of these `kinds`. The checks `health`, `backups` and `mirror` together cover all kinds."""
     for finding in verdict.problems:
         if finding.kind in kinds:
             silent = finding.subject if finding.kind in (ProblemKind.NODE_SILENT, ProblemKind.NODE_UNSEEN) else None
@@ -38,23 +38,24 @@ def health(fact: facts.HealthFacts) -> Verdicts:
         yield ok(f"{summary(view)}, {verdict.may_lose} voters may fail")
     elif not verdict.problems:
         yield ok(
-            f"{view.leader} leads, {verdict.working} of {len(view.voters)} voters work together, {verdict.may_lose} may fail"
+            f"{view.leader} leads, {verdict.working} of {len(view.voters)} voters are healthy, {verdict.may_lose} may fail"
         )
 
 
 def backups(fact: facts.HealthFacts) -> Verdicts:
-    every = fact.view.every_backup
-    yield from (troubles := list(_findings(judge(fact.view), OF_BACKUPS)))
-    if off := [one.volume for one in every if one.store and not one.interval_s]:
-        more = f" and {len(off) - _NAMED_MAX} more" if len(off) > _NAMED_MAX else ""
-        text = f"earlier backups are off for {', '.join(off[:_NAMED_MAX])}{more}, so only the latest state can be restored"
+    volumes = fact.view.every_backup
+    findings = list(_findings(judge(fact.view), OF_BACKUPS))
+    yield from findings
+    if disabled := [backup.volume for backup in volumes if backup.store and not backup.interval_s]:
+        more = f" and {len(disabled) - _NAMED_MAX} more" if len(disabled) > _NAMED_MAX else ""
+        text = f"earlier backups are off for {', '.join(disabled[:_NAMED_MAX])}{more}, so only the latest state can be restored"
         yield warning(text, "keelfs volume set URL --backup-interval 1h")
-    if not all(one.leader for one in fact.view.groups):
+    if not all(group.leader for group in fact.view.groups):
         yield skipped("only a leader knows the state of its volumes' backups")
-    elif every and not troubles and all(one.server_loss_s is not None for one in every):
-        worst = max(every, key=lambda one: one.server_loss_s or 0)
-        oldest = max(every, key=lambda one: math.inf if one.rehearsal_age_s is None else one.rehearsal_age_s)
-        mirrored = f"{sum(bool(one.mirror) for one in every)} of {counted(len(every), 'volume', 'volumes')}"
+    elif volumes and not findings and all(backup.server_loss_s is not None for backup in volumes):
+        worst = max(volumes, key=lambda backup: backup.server_loss_s or 0)
+        oldest = max(volumes, key=lambda backup: math.inf if backup.rehearsal_age_s is None else backup.rehearsal_age_s)
+        mirrored = f"{sum(bool(backup.mirror) for backup in volumes)} of {counted(len(volumes), 'volume', 'volumes')}"
         text = f"lost with the servers: {worst.server_loss_text}; rehearsed: {oldest.rehearsed_text}"
         yield ok(f"{text}; in a mirror's own store: {mirrored}")
 
@@ -68,12 +69,14 @@ def ports(fact: facts.ReachabilityFacts) -> Verdicts:
     for port in fact.ports:
         if port.error:
             text = f"the {port.use} port {port.address} does not work from here: {port.error}"
-            advice = "check that the node's server runs, and that no firewall blocks the port"
+            advice = "check that the node's server is running, and that no firewall blocks the port"
             yield problem(text, advice) if port.needed else skipped(text)
-    if reached := [port for port in fact.ports if not port.error]:
-        text = "round trip: " + ", ".join(f"{port.use} {duration_text(port.round_trip_s)}" for port in reached)
-        if min(port.round_trip_s for port in reached) > _ROUND_TRIP_MAX_S:
-            yield warning(f"{text}; many operations wait for one", "mount closer to the nodes, or set up a mirror at this site")
+    if reachable := [port for port in fact.ports if not port.error]:
+        text = "round trip: " + ", ".join(f"{port.use} {duration_text(port.round_trip_s)}" for port in reachable)
+        if min(port.round_trip_s for port in reachable) > _ROUND_TRIP_MAX_S:
+            yield warning(
+                f"{text}; many operations wait for a round trip", "mount closer to the nodes, or set up a mirror at this site"
+            )
         else:
             yield ok(text)
 
@@ -99,28 +102,32 @@ def offset_text(ahead_s: float) -> str:
 
 
 def clock(fact: facts.NodeClock) -> Verdicts:
-    at_least_s, text, advice = abs(fact.ahead_s) - fact.error_s, offset_text(fact.ahead_s), f"on both machines: {SET_CLOCK}"
-    if at_least_s > SKEW_S:
-        yield problem(f"{text}; tokens can be refused, and times of files are wrong", advice)
+    min_offset_s = abs(fact.ahead_s) - fact.error_s
+    text = offset_text(fact.ahead_s)
+    advice = f"on both machines: {SET_CLOCK}"
+    if min_offset_s > SKEW_S:
+        yield problem(f"{text}; tokens can be refused, and file timestamps are wrong", advice)
     else:
-        yield warning(text, advice) if at_least_s > _OFFSET_MAX_S else ok(text)
+        yield warning(text, advice) if min_offset_s > _OFFSET_MAX_S else ok(text)
 
 
 def versions(fact: facts.Versions) -> Verdicts:
-    others = [f"{name} runs {version}" for name, version in fact.nodes if version != fact.own]
+    mismatches = [f"{name} runs {version}" for name, version in fact.nodes if version != fact.own]
     counts = Counter(version for version in fact.mounts if version != fact.own).most_common(5)
-    others += [f"{counted(count, 'mount runs', 'mounts run')} {version}" for version, count in counts]
-    if others:
-        yield warning(f"this command is {fact.own}, but {', '.join(others)}", "see docs/operations/upgrade.md")
+    mismatches += [f"{counted(count, 'mount runs', 'mounts run')} {version}" for version, count in counts]
+    if mismatches:
+        yield warning(f"this command is {fact.own}, but {', '.join(mismatches)}", "see docs/operations/upgrade.md")
     else:
         nodes, mounts = counted(len(fact.nodes), "node", "nodes"), counted(len(fact.mounts), "mount", "mounts")
         yield ok(f"this command, {nodes} and {mounts} run {fact.own}")
 
 
 def mirror(fact: facts.HealthFacts) -> Verdicts:
-    yield from (troubles := list(_findings(judge(fact.view), OF_MIRRORS)))
-    slowest = max((group.status_of(group.leader).evidence.mirror for group in fact.view.groups), key=lambda own: own.lag_ms)
-    if slowest.is_mirror and not troubles:
+    findings = list(_findings(judge(fact.view), OF_MIRRORS))
+    yield from findings
+    mirrors = (group.status_of(group.leader).evidence.mirror for group in fact.view.groups)
+    slowest = max(mirrors, key=lambda status: status.lag_ms)
+    if slowest.is_mirror and not findings:
         yield ok(f"{age_text(slowest.lag_ms // 1000)} behind its source {slowest.source}")
 
 
@@ -128,4 +135,4 @@ def hints(fact: facts.Hints) -> Verdicts:
     for text, advice in fact.hints:
         yield warning(text, advice)
     if not fact.hints:
-        yield ok("the leader sees no known cause of trouble")
+        yield ok("the leader has detected no known problem")

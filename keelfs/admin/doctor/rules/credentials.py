@@ -16,20 +16,20 @@ from keelfs.tls.certificate_expiry import ADVICE, URGENT_BEFORE_S, date, is_near
 
 
 def certificate(fact: facts.CertificateFacts) -> Verdicts:
-    whose = f"the certificate of {fact.owner}"
+    subject = f"the certificate of {fact.owner}"
     if not fact.is_trusted:
-        yield problem(f"{whose} was signed by {fact.ca}, which is not in the CA file", "use the ca.crt of the same cluster")
+        yield problem(f"{subject} was signed by {fact.ca}, which is not in the CA file", "use the ca.crt of the same cluster")
     elif fact.expires_s <= fact.now_s:
-        yield problem(f"{whose} or its CA expired on {date(fact.expires_s)}", ADVICE)
+        yield problem(f"{subject} or its CA expired on {date(fact.expires_s)}", ADVICE)
     elif fact.starts_s > fact.now_s:
-        yield problem(f"{whose} is not valid before {date(fact.starts_s)}", f"set the clock: {SET_CLOCK}")
+        yield problem(f"{subject} is not valid before {date(fact.starts_s)}", f"set the clock: {SET_CLOCK}")
     elif is_near(fact.expires_s, fact.now_s):
-        yield warning(f"{whose} or its CA expires on {date(fact.expires_s)}", ADVICE)
+        yield warning(f"{subject} or its CA expires on {date(fact.expires_s)}", ADVICE)
     else:
         yield ok(f"{fact.owner}, signed by {fact.ca}, valid until {date(fact.expires_s)}")
     if fact.used_at and not any(fnmatch.fnmatchcase(fact.used_at.lower(), host.lower()) for host in fact.hosts):
         yield warning(
-            f"{whose} does not name {fact.used_at}, so commands cannot use its admin port at that address",
+            f"{subject} does not name {fact.used_at}, so commands cannot use its admin port at that address",
             f"use {' or '.join(fact.hosts) or 'another address'}, or create a certificate with: "
             f"keelfs cluster certs node NAME --host {fact.used_at}",
         )
@@ -43,29 +43,30 @@ def key(fact: facts.KeyFile) -> Verdicts:
 
 
 def token(fact: facts.TokenFacts) -> Verdicts:
-    left_s, advice = int(fact.expires_s - fact.now_s), "replace it with one of the same label: keelfs token create"
-    if left_s <= 0:
+    remaining_s = int(fact.expires_s - fact.now_s)
+    advice = "replace it with a token that has the same label: keelfs token create"
+    if remaining_s <= 0:
         yield problem(f"the token of {fact.identity} expired on {date(fact.expires_s)}", advice)
     elif fact.starts_s > fact.now_s + SKEW_S:
         yield warning(f"the token of {fact.identity} is not valid yet", f"here, and where it was created: {SET_CLOCK}")
-    elif left_s < (fact.expires_s - fact.starts_s) / 10:
-        yield warning(f"the token of {fact.identity} expires in {age_text(left_s)}", advice)
+    elif remaining_s < (fact.expires_s - fact.starts_s) / 10:
+        yield warning(f"the token of {fact.identity} expires in {age_text(remaining_s)}", advice)
     else:
-        yield ok(f"{fact.identity}, valid for {age_text(left_s)}")
+        yield ok(f"{fact.identity}, valid for {age_text(remaining_s)}")
 
 
 def grants(fact: facts.Grants) -> Verdicts:
     advice = f"ask an administrator to run: keelfs grant add {fact.name} URL"
     if not fact.grants:
         yield problem(f"{fact.name} has no grant", advice)
-    has_valid = not all(one.has_expired(fact.now_s) for one in fact.grants)
-    for one in fact.grants:
-        if one.has_expired(fact.now_s):
-            yield (warning if has_valid else problem)(f"{_grant_text(one)} expired on {date(one.expires_s)}", advice)
-        elif is_near(one.expires_s, fact.now_s, URGENT_BEFORE_S):
-            yield warning(f"{_grant_text(one)} expires on {date(one.expires_s)}", advice)
+    has_valid = not all(grant.has_expired(fact.now_s) for grant in fact.grants)
+    for grant in fact.grants:
+        if grant.has_expired(fact.now_s):
+            yield (warning if has_valid else problem)(f"{_grant_text(grant)} expired on {date(grant.expires_s)}", advice)
+        elif is_near(grant.expires_s, fact.now_s, URGENT_BEFORE_S):
+            yield warning(f"{_grant_text(grant)} expires on {date(grant.expires_s)}", advice)
         else:
-            yield ok(_grant_text(one))
+            yield ok(_grant_text(grant))
 
 
 def _grant_text(grant: Grant) -> str:

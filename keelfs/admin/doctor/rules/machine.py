@@ -18,13 +18,16 @@ _MOUNT_DESCRIPTORS_MIN: Final = 1024
 _MEMORY_MIN_BYTES: Final = 512 << 20
 _RESERVE_BYTES: Final = 64 << 20  # ServerConfig.reserve_bytes
 _SPACE_MIN_BYTES: Final = 1 << 30
-#: A cache that fills its disk keeps the free space near its share. Below this part of it, the cache has nothing left to evict.
+#: A full cache evicts blocks to keep its target of free space. Below this fraction of the target, it has nothing left to evict.
 _FREE_SHARE_MISSED: Final = 0.95
 _FSYNC_MAX_S: Final = 0.02
 
 
 class Feature(NamedTuple):
-    """A kernel has it if it offers `flag` and at least the protocol 7.`minor`."""
+    """A FUSE feature, which a kernel has if it offers `flag` and at least protocol 7.`minor`.
+
+    `loss` describes the effect of its absence.
+    """
 
     flag: int
     minor: int
@@ -48,11 +51,11 @@ FEATURES: Final = (
         "upgrade to Linux 6.7 or later",
     ),
     # Few kernels have these yet, so their absence is only worth a note.
-    Feature(0, 44, "the kernel caches no listings of directories", "", Status.OK),
+    Feature(0, 44, "the kernel does not cache directory listings", "", Status.OK),
     Feature(InitFlag.HAS_SYNCFS, 0, "sync(2) does not reach a mount; use: sync MOUNTPOINT", "", Status.OK),
 )
 
-#: What a nearly full disk means, and what to do, by its use.
+#: The effect of a nearly full disk and the advice for it, by what the disk is used for.
 _FULL: Final = {
     "data": (f"below {size_text(_RESERVE_BYTES)} a leader accepts only deletes", "free space, or lower --changelog-size"),
     "cache": ("the mount caches no blocks", "free space, lower --cache-free, or mount with --cache-dir on another disk"),
@@ -79,9 +82,9 @@ def fuse(fact: facts.Fuse) -> Verdicts:
 def fuse_features(fact: facts.Fuse) -> Verdicts:
     if fact.error:
         return
-    missing = [one for one in FEATURES if fact.flags & one.flag != one.flag or fact.minor < one.minor]
-    for one in missing:
-        yield Verdict(one.status, f"with this kernel, {one.loss}", one.advice)
+    missing = [feature for feature in FEATURES if fact.flags & feature.flag != feature.flag or fact.minor < feature.minor]
+    for feature in missing:
+        yield Verdict(feature.status, f"with this kernel, {feature.loss}", feature.advice)
     if not missing:
         yield ok("the kernel has all features that KeelFS uses")
 
@@ -131,14 +134,14 @@ def clock_sync(fact: facts.ClockSync) -> Verdicts:
 
 
 def descriptors(fact: facts.Descriptors) -> Verdicts:
-    whose = "server" if fact.is_server else "mount"
+    process_kind = "server" if fact.is_server else "mount"
     text = f"process {fact.pid} uses {fact.used} of {fact.limit}" if fact.pid else f"a new server would get {fact.limit}"
-    if fact.is_server:  # it divides its descriptors when it starts
+    if fact.is_server:  # a server budgets its descriptors at startup, so it must be restarted
         advice = f"set LimitNOFILE={WANTED} in the server's systemd unit, or as root: ulimit -n {WANTED}; then start it again"
     else:
         advice = f"as root: prlimit --pid {fact.pid} --nofile={max(WANTED, 2 * fact.limit)}"
     if fact.used >= 0.9 * fact.limit:
-        yield problem(f"the {whose} is running out of file descriptors: {text}", advice)
+        yield problem(f"the {process_kind} is running out of file descriptors: {text}", advice)
     elif fact.limit < (ENOUGH if fact.is_server else _MOUNT_DESCRIPTORS_MIN):
         effect = "too few for 1,024 mounts" if fact.is_server else "too few under load"
         yield warning(f"{text} file descriptors, {effect}", advice)
@@ -148,7 +151,7 @@ def descriptors(fact: facts.Descriptors) -> Verdicts:
 
 def server(fact: facts.ServerFacts) -> Verdicts:
     if fact.pid is not None:
-        yield ok(f"process {fact.pid} runs")
+        yield ok(f"process {fact.pid} is running")
     elif fact.blocker:
         yield problem(
             f"the server cannot start: {fact.blocker}",
@@ -157,7 +160,9 @@ def server(fact: facts.ServerFacts) -> Verdicts:
         )
     else:
         yield problem(
-            "no server runs", f"its log says why it ended; start it with systemd, or with: {fact.start}", silent=fact.name
+            "no server is running",
+            f"its log says why it exited; start it with systemd, or with: {fact.start}",
+            silent=fact.name,
         )
 
 

@@ -40,18 +40,22 @@ def latency(fact: facts.StoreFacts) -> Verdicts:
 
 
 def policies(fact: facts.StorePolicies) -> Verdicts:
-    for one in fact.findings:
-        text, _, advice = one.text.rpartition(". ")
-        yield skipped(one.text) if one.is_unknown else problem(text, advice) if one.is_fatal else warning(text, advice)
+    for finding in fact.findings:
+        text, _, advice = finding.text.rpartition(". ")
+        if finding.is_unknown:
+            yield skipped(finding.text)
+        else:
+            yield problem(text, advice) if finding.is_fatal else warning(text, advice)
     if not fact.findings:
         yield ok("no lifecycle rule deletes or archives its objects, and it is not public")
 
 
 def clock(fact: facts.StoreClock) -> Verdicts:
-    at_least_s, text = abs(fact.ahead_s) - fact.error_s, offset_text(fact.ahead_s)
-    if at_least_s > _S3_OFFSET_MAX_S:
+    min_offset_s = abs(fact.ahead_s) - fact.error_s
+    text = offset_text(fact.ahead_s)
+    if min_offset_s > _S3_OFFSET_MAX_S:
         yield problem(f"{text}; S3 refuses signatures that are 15 minutes off", SET_CLOCK)
-    elif at_least_s > _OFFSET_MAX_S:
+    elif min_offset_s > _OFFSET_MAX_S:
         yield warning(text, SET_CLOCK)
     else:
-        yield ok(text if at_least_s > 0 else "its clock agrees with this machine's")
+        yield ok(text if min_offset_s > 0 else "its clock agrees with this machine's")
