@@ -1,13 +1,13 @@
-"""The fixed layout in which inode attributes travel (`bytes attr` in meta.proto).
+"""The fixed wire layout of inode attributes (`bytes attr` in meta.proto).
 
-A directory listing holds thousands of attributes; measured, a fixed struct costs a sixth of a protobuf message to build
-and to read. The first 88 bytes are laid out as the kernel's `struct fuse_attr` (include/uapi/linux/fuse.h, little-endian),
-so a client hands them on without touching them. What follows is ours.
+A directory listing holds thousands of attributes, and a fixed struct takes a sixth of the time of a protobuf message to build
+and read. The first 88 bytes match the kernel's `struct fuse_attr` (include/uapi/linux/fuse.h, little-endian), so a client
+passes them on unchanged. The remaining fields are specific to KeelFS.
 
     offset  type  field
     0       u64   ino
     8       u64   size         bytes
-    16      u64   blocks       what is allocated, charged in units of 4 KiB, in 512-byte units as st_blocks
+    16      u64   blocks       allocated space in 512-byte units, as st_blocks; charged in multiples of 4 KiB
     24      i64   atime_s      seconds; the nanoseconds follow below
     32      i64   mtime_s
     40      i64   ctime_s
@@ -23,10 +23,10 @@ so a client hands them on without touching them. What follows is ours.
     84      u32   fuse_flags   always 0
     88      i64   btime_ns
     96      u64   parent       directory that holds the only entry; 0 when there are several or none
-    104     u64   version      of the inode: grows with each change. The upper 44 bits are the core's version of the inode;
-                               in the others, a mount counts the changes that it makes under a lease
-    112     u64   data_version the same of the last change to the file's contents or size; 0 for directories, unless they were
-                               restored from the trash
+    104     u64   version      grows with each change of the inode. The upper 44 bits are the core's version of the inode;
+                               in the lower 20, a mount counts the changes that it makes under a lease
+    112     u64   data_version the `version` of the last change to the file's contents or size; 0 for directories, unless they
+                               were restored from the trash
     120     u32   flags        bit 0 (NO_XATTRS): the inode has no extended attributes; bits 8 to 31: how much of `blocks` is
                                charged for extended attributes, in units of 4 KiB; the rest is reserved, 0
     124     u32   inode_flags  FS_*_FL of ioctl_iflags(2): immutable, append-only, nodump, noatime, sync. Bit 30 (TRASHED):
@@ -53,5 +53,8 @@ assert ATTR.size == ATTR_BYTES
 
 
 def stamp(version: int, ctime_ns: int) -> int:
-    """A number that differs after every change of an inode. The time tells equal versions of two histories apart."""
+    """Return a 64-bit number that changes with every change of an inode.
+
+    The ctime distinguishes equal versions in two diverged histories.
+    """
     return (version * 0x9E3779B97F4A7C15 + ctime_ns) % (1 << 64)

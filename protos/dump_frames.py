@@ -1,13 +1,13 @@
-"""The file of a dump, for those who write and those who read one: messages of dump.proto in checked frames. No files here.
+"""Encodes and decodes the dump file format: messages of dump.proto in checksummed frames. No I/O.
 
     file    = MAGIC version:u32 frame*
     frame   = kind:u8 length:u32 crc:u32 body
 
-Numbers are big-endian. `length` is that of the body, a zlib stream (RFC 1950) that holds one message: first a HEADER, then any
-number of BATCHes, and an END last. `crc` is the CRC-32 of the body, begun with the crc of the frame before (0 for the first):
-so a frame that is missing, doubled or moved is noticed like a flipped bit. What has no END was cut.
+Numbers are big-endian. `length` is the length of the body, a zlib stream (RFC 1950) that holds one message: first a HEADER,
+then any number of BATCHes, and finally an END. `crc` is the CRC-32 of the body, seeded with the previous frame's crc (0 for
+the first), so a missing, duplicated or reordered frame is detected like a flipped bit. A file without an END is truncated.
 
-A reader holds one frame at a time. Sizes are judged before anything is allocated for them.
+A reader holds one frame at a time. Sizes are validated before anything is allocated for them.
 """
 
 from __future__ import annotations
@@ -25,27 +25,28 @@ HEADER: Final = 1
 BATCH: Final = 2
 END: Final = 3
 
-#: Of a message: a file's 64 MiB in as many pieces as there may be, with all that goes with them. Servers take no more at once.
+#: The maximum size of a message: enough for the metadata of a maximally fragmented 64 MiB chunk. Servers accept no more at
+#: once.
 MESSAGE_BYTES_MAX: Final = 12 << 20
 
-_LEVEL: Final = 1  # of zlib: higher ones cost three times as much for a tenth less
+_LEVEL: Final = 1  # higher zlib levels take three times as long to save a tenth of the size
 _START: Final = struct.Struct(">8sI")
 _HEAD: Final = struct.Struct(">BII")
 
 
 class DumpDamaged(FormatError):
-    """Not what was written. The text says what is wrong and where."""
+    """A dump is corrupt or truncated. The message says what is wrong and where."""
 
 
 class Frame(NamedTuple):
-    """`message`: serialized, of the type that `kind` says."""
+    """A frame of a dump. `message` is a serialized Header, Batch or End, according to `kind`."""
 
     kind: int
     message: bytes
 
 
 class FrameWriter:
-    """Makes the bytes of one file, in order."""
+    """Encodes one dump file: call `start`, and then `frame` for each message in order."""
 
     def __init__(self) -> None:
         self._crc = 0
@@ -54,7 +55,7 @@ class FrameWriter:
         return _START.pack(MAGIC, VERSION)
 
     def frame(self, kind: int, message: bytes) -> bytes:
-        """Raises ValueError for a message that no reader would take."""
+        """Encode the next frame. Raises ValueError if the message exceeds MESSAGE_BYTES_MAX."""
         if len(message) > MESSAGE_BYTES_MAX:
             raise ValueError(f"a message of {len(message)} bytes; the limit is {MESSAGE_BYTES_MAX}")
         body = zlib.compress(message, _LEVEL)
@@ -63,39 +64,44 @@ class FrameWriter:
 
 
 def frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
-    """Every frame, the END last. `read(n)` gives n bytes, fewer only at the end. Raises DumpDamaged."""
+    """Yield all frames, including the END. `read(n)` must return n bytes, or fewer only at EOF. Raises DumpDamaged."""
     start = read(_START.size)
     if len(start) < _START.size or not start.startswith(MAGIC):
-        raise DumpDamaged("it is no dump of a KeelFS volume")
+        raise DumpDamaged("it is not a dump of a KeelFS volume")
     version = _START.unpack(start)[1]
     if version != VERSION:
-        raise DumpDamaged(f"it has version {version}, and this program knows {VERSION}")
-    at, crc, kind = _START.size, 0, 0
+        raise DumpDamaged(f"it has version {version}, and this release reads version {VERSION}")
+    offset, crc, kind = _START.size, 0, 0
     while kind != END:
         head = read(_HEAD.size)
         if len(head) < _HEAD.size:
-            raise DumpDamaged(f"it was cut: it ends at byte {at + len(head)}, in the middle")
-        before, (kind, length, wanted) = kind, _HEAD.unpack(head)
-        if (kind == HEADER) != (before == 0) or kind not in (HEADER, BATCH, END) or length > MESSAGE_BYTES_MAX + (64 << 10):
-            raise DumpDamaged(f"at byte {at} there is no frame")
+            raise DumpDamaged(f"it is truncated at byte {offset + len(head)}")
+        previous_kind = kind
+        kind, length, expected_crc = _HEAD.unpack(head)
+        if (
+            (kind == HEADER) != (previous_kind == 0)
+            or kind not in (HEADER, BATCH, END)
+            or length > MESSAGE_BYTES_MAX + (64 << 10)
+        ):
+            raise DumpDamaged(f"the frame header at byte {offset} is invalid")
         body = read(length)
         if len(body) < length:
-            raise DumpDamaged(f"it was cut: it ends at byte {at + len(head) + len(body)}, in the middle")
+            raise DumpDamaged(f"it is truncated at byte {offset + len(head) + len(body)}")
         crc = zlib.crc32(body, crc)
-        if crc != wanted:
-            raise DumpDamaged(f"the frame at byte {at} is not what was written there")
-        yield Frame(kind, _inflated(body, at))
-        at += len(head) + length
+        if crc != expected_crc:
+            raise DumpDamaged(f"the frame at byte {offset} has a wrong checksum")
+        yield Frame(kind, _inflated(body, offset))
+        offset += len(head) + length
     if read(1):
-        raise DumpDamaged(f"it goes on after its end, at byte {at}")
+        raise DumpDamaged(f"it has trailing data after its end, at byte {offset}")
 
 
-def _inflated(body: bytes, at: int) -> bytes:
+def _inflated(body: bytes, offset: int) -> bytes:
     stream = zlib.decompressobj()
     try:
         message = stream.decompress(body, MESSAGE_BYTES_MAX + 1)
     except zlib.error as error:
-        raise DumpDamaged(f"the frame at byte {at} cannot be decompressed: {error}") from error
+        raise DumpDamaged(f"the frame at byte {offset} cannot be decompressed: {error}") from error
     if len(message) > MESSAGE_BYTES_MAX or not stream.eof or stream.unused_data:
-        raise DumpDamaged(f"the frame at byte {at} holds no single message of at most {MESSAGE_BYTES_MAX} bytes")
+        raise DumpDamaged(f"the frame at byte {offset} does not hold exactly one message of at most {MESSAGE_BYTES_MAX} bytes")
     return message

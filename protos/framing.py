@@ -1,12 +1,12 @@
-"""The framing of the session stream, for both ends: bytes in, frames out. No sockets and no messages here.
+"""The framing of the session stream, for both ends: bytes in, frames out. No I/O and no protobuf decoding.
 
     stream  = MAGIC frame*          in either direction
     frame   = length message        length: 4 bytes, big-endian, of the message alone
 
-The message is a ClientFrame or a ServerFrame of meta.proto. A frame of length 0 is a ping of the client, and the server's
-answer to it. docs/internals/client-protocol.md tells the rest.
-A length is judged before anything is allocated for it, and what is held of an
-unfinished frame is never more than what has arrived.
+The message is a ClientFrame or a ServerFrame of meta.proto. A frame of length 0 is a client's ping, or the server's reply to
+it. See docs/internals/client-protocol.md for the protocol.
+
+A length is validated before anything is allocated for it, and an incomplete frame only takes memory for the bytes received.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SERVER_FRAME_BYTES_MAX: Final = 16 << 20
 
 
 class NotOurs(FormatError):
-    """The peer speaks something else. `received`: all that has come from it."""
+    """The peer speaks a different protocol. `received` holds all bytes received from it."""
 
     def __init__(self, received: bytes) -> None:
         super().__init__(f"the first bytes are {received[: len(MAGIC)]!r}")
@@ -32,67 +32,67 @@ class NotOurs(FormatError):
 
 
 class FrameTooLong(FormatError):
-    """A length beyond the limit; the stream cannot be followed any further."""
+    """A frame's length exceeds the limit. The rest of the stream cannot be parsed."""
 
 
 class Deframer:
-    """Takes one direction of one stream apart. After an exception it is of no further use."""
+    """Splits one direction of a stream into frames. It must not be used after it has raised an exception."""
 
     def __init__(self, frame_bytes_max: int) -> None:
         self._frame_bytes_max = frame_bytes_max
-        self._begun = False
-        self._held = bytearray()  # the beginning of something
-        self._wanted = 0  # with fewer bytes held than this there is nothing whole
+        self._has_magic = False
+        self._buffer = bytearray()  # an incomplete frame or MAGIC
+        self._needed_bytes = 0  # no frame is complete until the buffer has this many bytes
 
     @property
     def held_bytes(self) -> int:
-        """Of a frame that has not fully arrived."""
-        return len(self._held)
+        """The number of buffered bytes of an incomplete frame."""
+        return len(self._buffer)
 
     def rest(self) -> bytes:
-        """What has arrived of the next frame."""
-        return bytes(self._held)
+        """Return the bytes of the next frame that have arrived so far."""
+        return bytes(self._buffer)
 
     def discard(self) -> None:
-        """Free the unfinished frame. The stream cannot be followed any further."""
-        self._held.clear()
+        """Free the incomplete frame. The rest of the stream can no longer be parsed."""
+        self._buffer.clear()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The messages that are whole now. Raises NotOurs, FrameTooLong."""
-        held = self._held
-        if held:
-            held += data
-            if self._begun and len(held) < self._wanted:
+        """Add received bytes, and return the messages that are now complete. Raises NotOurs and FrameTooLong."""
+        buffer = self._buffer
+        if buffer:
+            buffer += data
+            if self._has_magic and len(buffer) < self._needed_bytes:
                 return []
-            data = bytes(held)
-            held.clear()
-        at = 0
-        if not self._begun:
+            data = bytes(buffer)
+            buffer.clear()
+        pos = 0
+        if not self._has_magic:
             if not data.startswith(MAGIC):
                 if not MAGIC.startswith(data):
                     raise NotOurs(data)
-                held += data
+                buffer += data
                 return []
-            self._begun = True
-            at = len(MAGIC)
-        found: list[bytes] = []
+            self._has_magic = True
+            pos = len(MAGIC)
+        messages: list[bytes] = []
         end = len(data)
-        self._wanted = LENGTH_BYTES
-        while end - at >= LENGTH_BYTES:
-            size = int.from_bytes(data[at : at + LENGTH_BYTES], "big")
+        self._needed_bytes = LENGTH_BYTES
+        while end - pos >= LENGTH_BYTES:
+            size = int.from_bytes(data[pos : pos + LENGTH_BYTES], "big")
             if size > self._frame_bytes_max:
                 raise FrameTooLong(f"a frame of {size} bytes; the limit is {self._frame_bytes_max}")
-            stop = at + LENGTH_BYTES + size
+            stop = pos + LENGTH_BYTES + size
             if stop > end:
-                self._wanted = LENGTH_BYTES + size
+                self._needed_bytes = LENGTH_BYTES + size
                 break
-            found.append(data[at + LENGTH_BYTES : stop])
-            at = stop
-        if at < end:
-            held += data[at:]
-        return found
+            messages.append(data[pos + LENGTH_BYTES : stop])
+            pos = stop
+        if pos < end:
+            buffer += data[pos:]
+        return messages
 
 
 def framed(message: bytes) -> bytes:
-    """`message` as a frame."""
+    """Return `message` with its length prefix."""
     return len(message).to_bytes(LENGTH_BYTES, "big") + message

@@ -1,17 +1,18 @@
-"""The times of a lease, on which mounts and servers must agree (docs/internals/client-protocol.md, "The lease on caches").
+"""The lease durations, on which mounts and servers must agree (docs/internals/client-protocol.md, "The lease on caches").
 
 LEASE_S exceeds TRUSTED_S + CACHED_S by a tenth. That covers clocks of different rates, and timers that fire late.
 """
 
 from typing import Final
 
-#: For so long after a mount's last frame, the leader assumes that programs there see what the mount has cached.
+#: For this long after a mount's last frame, the leader assumes that programs may still see the mount's cached data.
 LEASE_S: Final = 5.0
-#: For so long after it sent a renewal that was granted, a mount answers from its caches.
+#: How long a mount answers from its caches, counted from when it sent the last renewal that was granted.
 TRUSTED_S: Final = 3.5
-#: A renewal with `rests` is trusted for so much less. So a proxy grants it at once, if it has renewed its link that recently.
+#: A renewal with `rests` is trusted for this much less time. This lets a proxy grant it immediately if the proxy has renewed
+#: its own link within this time.
 LINK_AGE_S: Final = 0.75
-#: For so long, a kernel keeps the names and attributes of such an answer by default.
+#: How long, by default, the kernel caches the names and attributes that a mount returns.
 CACHED_S: Final = 1.0
-#: The leader's clock may run so many times as fast as a mount's.
+#: The maximum rate of the leader's clock relative to a mount's clock.
 CLOCK_RATE_MAX: Final = 1.1

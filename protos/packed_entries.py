@@ -11,11 +11,11 @@ from google.protobuf.message import DecodeError
 from keelfs.protos import meta_pb2
 from keelfs.protos.framing import SERVER_FRAME_BYTES_MAX
 
-_LEVEL: Final = 1  # higher ones take several times as long, and save little
+_LEVEL: Final = 1  # higher zlib levels take several times as long, and save little
 
 
 def pack(encoded: bytes) -> bytes:
-    """`encoded`: a Response that has only `entries`."""
+    """Compress an encoded Response that has only `entries`."""
     return zlib.compress(encoded, _LEVEL)
 
 

@@ -1,4 +1,7 @@
-"""Converts recalls and their replies. Both ends key them by one number, the *target*: a directory, REPORT or EVERYTHING."""
+"""Encodes and decodes recalls and their replies.
+
+Both ends identify a recall by one number, its *target*: a directory's inode, REPORT or EVERYTHING.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ def encode(target: int) -> Recall:
 
 
 def target_of(recall: Recall) -> int:
-    """What a recall asks for. An unknown scope counts as EVERYTHING, which is always safe."""
+    """Return the target of a recall. An unknown scope counts as EVERYTHING, which is always safe."""
     if recall.scope == Recall.DIRECTORY:
         return recall.ino
     return REPORT if recall.scope == Recall.REPORT else EVERYTHING

@@ -1,14 +1,14 @@
-"""How a server says that another Raft group has to answer (docs/internals/groups.md)."""
+"""Constants for referrals, with which a server redirects a caller to another Raft group (docs/internals/groups.md)."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: Of each group on a node: clients, administration, other nodes. The next group's follow them.
+#: The number of ports of each group on a node: client, admin and peer. The next group's ports follow directly.
 PORTS: Final = 3
 #: The differences between the ports of any two of a node's 64 groups.
 PORT_SHIFTS: Final = range(-63 * PORTS, 64 * PORTS, PORTS)
-#: Of an End frame, and of a refused call.
+#: The reason that marks an End frame or a refused call as a referral.
 REASON: Final = "elsewhere"
 #: Trailers of a refused call: the group's number, and its admin addresses, comma-separated.
 GROUP_KEY: Final = "keelfs-group"
@@ -17,5 +17,5 @@ ADDRESSES_KEY: Final = "keelfs-group-addresses"
 RELAY: Final = ("keelfs-relay", "1")
 #: The caller follows referrals and finds the leader itself. With neither value, a node relays the public calls.
 NO_RELAY: Final = (RELAY[0], "0")
-#: For so long, a caller keeps using that node before it tries the leader again.
+#: How long a caller keeps using a relaying node before it tries the leader again.
 RELAY_S: Final = 60.0

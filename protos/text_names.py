@@ -6,7 +6,7 @@ from typing import Any
 
 
 def read(message: Any, field: str) -> bytes:
-    """The name in `field` or its twin. Raises ValueError if both are set, other than as `fields` sets them."""
+    """Return the name in `field` or its raw twin. Raises ValueError if both are set and they disagree."""
     text: str = getattr(message, field)
     raw: bytes = getattr(message, f"raw_{field}")
     if text and raw and text != raw.decode(errors="replace"):

@@ -8,12 +8,12 @@ from operator import attrgetter, truediv
 from typing import Final, NamedTuple
 
 UNKNOWN_UID: Final = 2**32 - 1
-REPORTED_MAX: Final = 10  # by one mount
+REPORTED_MAX: Final = 10  # per mount report
 JOB_CHARS_MAX: Final = 48
 
 
 class UserLoad(NamedTuple):
-    """The fields of the messages with this name."""
+    """The load of one user and job, with the same fields as the protobuf messages named UserLoad."""
 
     uid: int
     job: str

@@ -1,4 +1,4 @@
-"""The gRPC metadata with which a dashboard makes a call of the admin port for a visitor."""
+"""The gRPC metadata keys with which the dashboard calls the admin port on behalf of a visitor."""
 
 from typing import Final
 

@@ -15,12 +15,12 @@ _LAST: Final = (1 << 63) - 1
 
 
 def split(time_ns: int) -> tuple[int, int]:
-    """The fields `x_s` and `x_ns` of a time."""
+    """Split nanoseconds since the epoch into the fields `x_s` and `x_ns`."""
     if _FIRST <= time_ns <= _LAST:
         return 0, time_ns
     return divmod(time_ns, _NS)
 
 
 def join(seconds: int, nanoseconds: int) -> int:
-    """The time of a pair of fields, in nanoseconds since the epoch."""
+    """Combine the fields `x_s` and `x_ns` into nanoseconds since the epoch."""
     return seconds * _NS + nanoseconds % _NS if seconds else nanoseconds

@@ -11,5 +11,5 @@ Each row imports only from the rows below:
     errors
 """
 
-if __name__ != "keelfs.raft":  # from the repository's root
+if __name__ != "keelfs.raft":  # imported as a top-level package, from the repository's root
     raise ImportError("import keelfs.raft, not raft: that would load a second copy of its modules")

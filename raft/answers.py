@@ -13,8 +13,10 @@ Done = Callable[[Any], None]
 
 
 def settle(future: asyncio.Future[Any], outcome: object) -> None:
-    """Complete a future with a result or an error, unless its owner has cancelled it. Each future gets an exception of its own:
-    a shared one would collect the tracebacks of all callers."""
+    """Complete a future with a result or an error, unless its owner has cancelled it.
+
+    Each future gets its own copy of the exception, because a shared exception would accumulate the tracebacks of all callers.
+    """
     if future.done():
         return
     match outcome:

@@ -25,7 +25,7 @@ UNFINISHED: Final = object()
 
 
 class LinkCounts(NamedTuple):
-    """What TCP knows about a connection to another node. The counts are of packets, since the connection began."""
+    """TCP statistics of a connection to another node. The counters count packets since the connection was opened."""
 
     round_trip_us: int
     resent: int
@@ -44,7 +44,7 @@ class Capture(Protocol):
         """The state machine's `digest` at `index`."""
 
     def chunks(self) -> Iterator[bytes]:
-        """The state in pieces of at most 1 MiB. Call it once, in a worker thread."""
+        """Yield the state in pieces of at most 1 MiB. Call it once, in a worker thread."""
 
     def close(self) -> None:
         """Release the state. Thread-safe and idempotent."""
@@ -65,8 +65,9 @@ class StateMachine(Protocol):
         `hint` is the object passed to `propose` on this node (the decoded payload); None on replay and on other nodes. An
         exception is fail-stop: the replicator stops, and every later call raises Stopped.
 
-        UNFINISHED: the state is unchanged so far. The replicator lets the event loop run, and calls again with the same entry.
-        An `asyncio.Future` means the same, but the replicator waits for it first. It must not fail.
+        May return UNFINISHED if it needs more time and has not changed the state yet. The replicator then yields to the event
+        loop, and calls `apply` again with the same entry. Returning an `asyncio.Future` has the same effect, except that the
+        replicator first waits for the future, which must not fail.
         """
 
     def skip(self, index: int) -> None:
@@ -84,12 +85,14 @@ class StateMachine(Protocol):
         """Whether too many applied changes wait in memory. Callers that can wait should then do so."""
 
     async def capture(self) -> Capture:
-        """Capture the state for a state image, at an index that is applied now or later. Raises OSError, StoreError."""
+        """Capture the state for a state image, at the current applied index or a later one. Raises OSError, StoreError."""
 
     async def install(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> None:
-        """Replace the state by that of `Capture.chunks`, taken at `index`. A crash at any moment leaves the old state or the
-        new one. On return `index_applied == index_durable == index`. ValueError: the chunks are not a state; the old one stays.
-        Nothing is applied meanwhile; `chunks` is read in a worker thread.
+        """Replace the state with the output of `Capture.chunks`, which was captured at `index`.
+
+        A crash at any moment leaves either the old state or the new one. On return, `index_applied == index_durable == index`.
+        No entries are applied meanwhile, and `chunks` is read in a worker thread. Raises ValueError, and keeps the old state,
+        if the chunks are not a valid state.
         """
 
 
@@ -106,39 +109,44 @@ class ReplicatorStatus:
 
 
 class Replicator(Protocol):
-    #: Called when `busy` has ended, before the synced entries are applied: what is submitted then is synced meanwhile.
+    #: Called when `busy` becomes false, before the synced entries are applied. Entries that the callback submits can therefore
+    #: be synced while the previous ones are being applied.
     on_ready: Callable[[], None]
 
     async def start(self) -> None:
-        """Recover: open the log, cut a torn tail, replay entries into the state machine. Raises LogCorrupt, OSError."""
+        """Open the log, truncate a torn tail, and replay entries into the state machine. Raises LogCorrupt, OSError."""
 
     async def stop(self) -> None:
         """Finish accepted proposals, sync and close. Later proposals raise Stopped."""
 
     def submit(self, payload: bytes, hint: object | None, done: Done) -> None:
-        """Log `payload`, make it durable on a majority and apply it. `done` is called once, possibly within this call, with the
-        result of StateMachine.apply or with an error: NotLeader or Refused (both: certainly without effect), or OutcomeUnknown.
+        """Append `payload` to the log, make it durable on a majority, and apply it.
 
-        Entries are applied in the order of the calls. Those of one turn of the event loop share a sync, which starts at its end
-        or with `flush`.
+        `done` is called once, possibly before this call returns, with the result of StateMachine.apply or with an error. After
+        NotLeader or Refused, the entry has certainly had no effect. After OutcomeUnknown, it may or may not take effect.
+
+        Entries are applied in the order of the calls. Entries submitted in the same event loop iteration share one sync, which
+        starts at the end of the iteration or when `flush` is called.
         """
 
     def propose(self, payload: bytes, hint: object | None = None) -> asyncio.Future[Any]:
-        """Like `submit`: the future returns the result or raises the error."""
+        """Like `submit`, but return a future for the result or the error."""
 
     def flush(self) -> None:
-        """Sync what was submitted now, unless a sync is running: its end starts the next one."""
+        """Start syncing the submitted entries now or, if a sync is already running, as soon as it finishes."""
 
     @property
     def busy(self) -> bool:
-        """Whether a thread syncs the log: what is submitted now waits for its end."""
+        """Whether a thread is syncing the log. New entries have to wait for that sync to finish."""
 
     def confirm(self, done: Done) -> None:
-        """Like `read_barrier`, but it starts at once. `done` gets the index or the error, possibly within this call."""
+        """Like `read_barrier`, but start at once, and pass the index or the error to `done`, possibly before returning."""
 
     def may_read_locally(self) -> bool:
-        """Whether this node leads, as far as it knows, and has applied all that it has committed. This replaces `confirm` for a
-        reader who knows that no later leader has changed what it reads."""
+        """Whether this node believes that it is the leader, and has applied every entry that it has committed.
+
+        A reader may use this instead of `confirm` if it knows that no later leader can have changed the data that it reads.
+        """
 
     async def read_barrier(self) -> int:
         """Wait until the state holds everything acknowledged before the call; returns its index. Raises like `propose`."""
@@ -153,8 +161,8 @@ class Replicator(Protocol):
 class ClusterControl(Protocol):
     """A replicator's leadership and members. Called on the loop; raises the same errors as `propose`."""
 
-    #: Called on the loop: with True when this node leads and its state holds everything acknowledged before, with False as soon
-    #: as it may no longer lead (its futures have failed by then).
+    #: Called on the loop with True once this node is the leader and its state holds every previously acknowledged entry. Called
+    #: with False as soon as it may have lost the leadership; its pending futures have failed by then.
     on_leading: Callable[[bool], None]
 
     @property
@@ -164,45 +172,61 @@ class ClusterControl(Protocol):
         """The leader, as far as this node knows."""
 
     def alone_s(self) -> float:
-        """The time since this node last heard from a leader. Infinite if it has not since its start, or if it was removed."""
+        """Return the seconds since this node last heard from a leader, or infinity if it has not heard from any since it
+        started, or has been removed from the cluster.
+        """
 
     async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:
-        """Make one of membership.py's changes; returns when it is committed. Refused while another change is in progress, when
-        a learner is too far behind to be promoted, or when the cluster would lose its quorum (unless `force`)."""
+        """Apply a change function from membership.py, and return the new membership once it is committed.
+
+        Raises Refused if another change is in progress, if a learner is too far behind to be promoted, or, unless `force` is
+        set, if the cluster would lose its quorum.
+        """
 
     async def transfer(self, name: str) -> str:
-        """Transfer leadership to `name` ("" = the best follower); returns the new leader. Refused when the transfer fails."""
+        """Transfer leadership to `name`, or to the best follower if it is empty, and return the new leader's name.
+
+        Raises Refused if the transfer fails.
+        """
 
     def introduce(self, peers: Mapping[str, str]) -> None:
-        """Also look for these members at these peer addresses. Needs no leader, and changes nothing that is durable."""
+        """Add alternative addresses at which to dial members. `peers` maps node names to peer addresses.
+
+        This works without a leader, and the addresses are not persisted.
+        """
 
     def abstain(self) -> None:
         """Keep this node from becoming the leader, because it is about to stop."""
 
     def is_stuck(self) -> bool:
-        """Whether this node has waited for its disk for so long that another one leads, whatever `on_leading` has said."""
+        """Whether this node has been blocked on its disk for so long that another node will have taken over, regardless of what
+        `on_leading` last reported.
+        """
 
     def links(self) -> dict[str, LinkCounts]:
-        """The open connections to other nodes, by name."""
+        """Return the TCP statistics of the open connections to other nodes, by node name."""
 
     def record_wait(self, wait: Wait, seconds: float) -> None:
-        """Add evidence of this node's fitness to lead that only the owner can measure. Call it about once a second."""
+        """Record a wait that affects this node's fitness to lead and that only the caller can measure.
+
+        Call it about once a second.
+        """
 
     async def propose_marker(self, payload: bytes) -> int:
         """Log a marker for StateMachine.mark; returns its index."""
 
     def report_state(self, index: int, digest: bytes) -> None:
         """Report the digest of this node's whole state at the marker `index`. A node that differs from a majority of the voters
-        stops for good."""
+        stops permanently."""
 
     def state_reports(self, index: int) -> Mapping[str, bytes]:
         """The digests reported for the marker `index` while this node leads, by node name."""
 
     def shared_index(self) -> int:
-        """The last index at which a majority of the voters is known to have this node's state, while it leads."""
+        """Return the last index at which a majority of the voters is known to have the same state as this leader."""
 
     def progress(self) -> Mapping[str, PeerProgress]:
-        """The other members as this node sees them, by name."""
+        """Return the reachability and replication progress of the other members, by name."""
 
     async def save_image(self) -> Path:
         """Write the current state to a file (image/file.py); the caller removes it."""
@@ -210,8 +234,11 @@ class ClusterControl(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ImageProgress:
-    """How far a follower's state image has come. `size_bytes` is 0 while the leader makes it, and `done_bytes` equals it while
-    the follower installs it."""
+    """The progress of sending a state image to a follower.
+
+    `size_bytes` is 0 while the leader is still creating the image. `done_bytes` equals `size_bytes` while the follower is
+    installing it.
+    """
 
     done_bytes: int
     size_bytes: int
@@ -221,6 +248,6 @@ class ImageProgress:
 class PeerProgress:
     reachable: bool
     match_index: int  # 0 unless this node leads
-    state_format: int = 0  # the newest that its state machine supports; 0: not known
+    state_format: int = 0  # the newest format that the peer's state machine supports; 0 if unknown
     image: ImageProgress | None = None  # only while this node leads
-    unfit: bool = False  # it should not take the leadership from this node
+    unfit: bool = False  # the peer should not take over the leadership from this node

@@ -8,7 +8,7 @@ class ReplicationError(Exception):
 
 
 class NotLeader(ReplicationError):
-    """Nothing was logged; ask the node at `hint` (None: not known yet)."""
+    """This node is not the leader, and nothing was logged. `hint` is the leader's address, or None if it is unknown."""
 
     def __init__(self, hint: str | None) -> None:
         super().__init__(f"not the leader; leader: {hint or 'unknown'}")
@@ -16,7 +16,7 @@ class NotLeader(ReplicationError):
 
 
 class Refused(ReplicationError):
-    """Nothing was logged and nothing will be: the log cannot take the entry now. `errno` says why (ENOSPC, EFBIG, EAGAIN)."""
+    """The log cannot accept the entry now, and nothing was logged. `errno` gives the reason (ENOSPC, EFBIG, EAGAIN)."""
 
     def __init__(self, errno: int, reason: str) -> None:
         super().__init__(reason)
@@ -25,7 +25,7 @@ class Refused(ReplicationError):
 
 
 class OutcomeUnknown(ReplicationError):
-    """The entry may or may not take effect. Send it again under the same identity."""
+    """The entry may or may not take effect. Retry it with the same identifier, so that a duplicate is recognized."""
 
 
 class Stopped(OutcomeUnknown):
@@ -46,4 +46,4 @@ class Diverged(ReplicationError):
 
 
 class StateWrong(Diverged):
-    """A majority has another state at the same index. The data on this disk must not be used again."""
+    """This node's state differs from the majority's at the same index. The data on this disk must not be used again."""

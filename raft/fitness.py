@@ -1,6 +1,7 @@
 """How fit a node is to lead, and which nodes are clearly fitter (docs/internals/decisions/0098-fit-to-lead.md). Pure.
 
-Every voter measures the same waits, whatever its role. A node's *strain* is its worst wait, in percent of what is tolerated.
+Every voter measures the same waits, whatever its role. A node's *strain* is its worst wait, as a percentage of the tolerated
+time.
 """
 
 from __future__ import annotations
@@ -11,24 +12,24 @@ from collections.abc import Mapping
 from typing import Final
 
 TOLERATED: Final = 100
-#: The strain of a node whose disk is full. No wait counts for more than SLOWEST, so a full node is worse than any slow one.
+#: The strain of a node whose disk is full. All other strains are capped at SLOWEST, so a full node is worse than any slow one.
 FULL: Final = 10**7
 SLOWEST: Final = 10**6
 MARGIN: Final = 4  # a successor has less than a quarter of the leader's strain
 _SAMPLES: Final = 15
-_MOST: Final = 10
-_SOME: Final = 4
+_SAMPLES_TO_PROVE: Final = 10
+_SAMPLES_TO_SUSPECT: Final = 4
 
 
 class Wait(enum.Enum):
-    """What a node waits for: a text for the log, and the tolerated seconds."""
+    """The kinds of waits. Each has a description for log messages, and a tolerated duration in seconds."""
 
     SYNC = ("the syncs of its log are slow", 0.025)
     LOOP = ("its event loop is blocked or gets too little CPU time", 0.025)
     APPLY = ("reading its state from the disk is slow", 0.05)
     MAJORITY = ("its round trips to a majority are slow", 0.1)
     CHECKPOINT = ("saving its state to the disk is slow", 1.0)
-    SPACE = ("its disk is full", 1.0)  # infinite or 0
+    SPACE = ("its disk is full", 1.0)  # recorded as an infinite wait if the disk is full, and as 0 otherwise
 
     def __init__(self, text: str, tolerated_s: float) -> None:
         self.text = text
@@ -36,10 +37,13 @@ class Wait(enum.Enum):
 
 
 class RecentWaits:
-    """A node's recent waits. Only new measurements replace old ones: a disk that is idle has not proved to be fast again."""
+    """The recent samples of a node's waits.
+
+    Samples never expire, and are only replaced by newer ones, because an idle disk has not shown that it is fast again.
+    """
 
     def __init__(self) -> None:
-        self.counts: Counter[Wait] = Counter()  # of all samples so far
+        self.counts: Counter[Wait] = Counter()  # how many samples of each wait have been taken in total
         self._totals: dict[Wait, tuple[float, int]] = {}  # seconds and count, since the last sample
         self._samples: dict[Wait, deque[int]] = defaultdict(lambda: deque([0] * _SAMPLES, _SAMPLES))
 
@@ -59,27 +63,32 @@ class RecentWaits:
         self._samples.clear()
 
     def proven(self) -> tuple[int, Wait]:
-        """The strain that most samples reach, and its cause. A leader is judged by this."""
-        return self._reached_by(_MOST)
+        """Return the strain that most recent samples reach, and the wait that causes it. A leader is judged by this."""
+        return self._reached_by(_SAMPLES_TO_PROVE)
 
     def is_proven_since(self, counts: Counter[Wait]) -> bool:
         """Whether the cause of the proven strain has been sampled often enough since a copy of `counts` was taken."""
         cause = self.proven()[1]
-        return self.counts[cause] - counts[cause] >= _MOST
+        return self.counts[cause] - counts[cause] >= _SAMPLES_TO_PROVE
 
     def suspected(self) -> int:
-        """The strain that some samples reach. A successor is judged by this, so a fault of all nodes disqualifies it first."""
-        return self._reached_by(_SOME)[0]
+        """Return the strain that at least a few recent samples reach.
+
+        A successor is judged by this stricter measure. A fault that affects all nodes therefore disqualifies the successors
+        before the leader would hand over.
+        """
+        return self._reached_by(_SAMPLES_TO_SUSPECT)[0]
 
     def _reached_by(self, count: int) -> tuple[int, Wait]:
         return max([(sorted(self._samples[wait])[-count], wait) for wait in Wait], key=lambda pair: pair[0])
 
 
 def fitter(strain: int, others: Mapping[str, int], quorum: int) -> list[str]:
-    """The voters that should lead rather than one with this strain. `others`: their strains, by name."""
+    """Return the voters that are clearly fitter to lead than a node with `strain`. `others` has their strains, by name."""
     if strain <= TOLERATED:
         return []
-    # A leader with space accepts writes. They would use up the reserves of a full majority, and then even deletions would stop.
+    # Do not hand over unless a majority has space. A leader with space would accept new writes, which would use up the reserves
+    # of the full nodes, and then even deletions could not be committed.
     if strain >= FULL and sum(other < FULL for other in others.values()) < quorum:
         return []
     return [name for name, other in others.items() if other * MARGIN < strain]

@@ -3,10 +3,11 @@
 Rules (Raft thesis, section 4.1):
 - A change adds, promotes or removes at most one voter, so any majority before it and any majority after it share a node.
 - A node joins as a learner: it receives the log and does not vote until it is promoted.
-- A *name* is a seat in the cluster (its certificates carry it). An *incarnation* is the disk in that seat. A node whose disk
-  was lost or replaced has a new incarnation, and is refused until the name is removed and added again.
-- Addresses only say where to look for a member. They decide nothing about who it is, so any number may change at once.
-- A *single server* is a cluster whose only member has no addresses. It takes no other members until founding.py gives it some.
+- A *name* identifies a member, and is in its certificates. An *incarnation* identifies the member's disk. A node whose disk was
+  lost or replaced has a new incarnation, and is refused until the name is removed and added again.
+- Addresses only locate a member and are not part of its identity, so any number of them may change at once.
+- A *single server* is a cluster whose only member has no addresses. No other node can join until founding.py has given that
+  member addresses.
 
 Pure. node.py decides when a change is allowed (one at a time, only on a leader that has applied its no-op).
 """
@@ -30,7 +31,7 @@ EINVAL: Final = 22
 EBUSY: Final = 16
 
 _ADDRESS: Final = re.compile(r"[\w.:%\[\]-]+:[1-9][0-9]{0,4}", re.ASCII)
-_EVERYWHERE: Final = ("0.0.0.0", "0", "[::]")
+_WILDCARD_HOSTS: Final = ("0.0.0.0", "0", "[::]")
 
 
 class Addresses(NamedTuple):
@@ -53,8 +54,11 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The cluster's `members`, sorted by name. `index` is the log entry that set them, 0 for the initial membership. `voters`
-    names those that vote, and `quorum` is how many of them make a majority: both are asked for at every entry."""
+    """The cluster's `members`, sorted by name.
+
+    `index` is the log entry that set them, or 0 for the initial membership. `voters` has the names of the voting members, and
+    `quorum` is the size of a majority of them. Both are precomputed, because they are read for every entry.
+    """
 
     members: tuple[Member, ...] = ()
     index: int = 0
@@ -79,7 +83,7 @@ class Membership:
 
 
 def single(incarnation: str) -> Member:
-    """The member that a single server is."""
+    """Return the Member that represents a single server."""
     return Member(SINGLE_NAME, incarnation, "", "", "")
 
 
@@ -91,54 +95,59 @@ def initial(member: Member) -> Membership:
     return membership
 
 
-def add(now: Membership, member: Member) -> Membership:
+def add(current: Membership, member: Member) -> Membership:
     """Add a learner. Raises Refused."""
     check(member)
-    if now.is_single:
-        why = "this single server has no port for other nodes"
-        raise Refused(EINVAL, f"{why}; stop it, give it a name and addresses with `keelfs cluster init`, and start it again")
-    old = now.get(member.name)
-    if old is not None:
-        what = "already a member" if old.incarnation == member.incarnation else "the name of another disk; remove it first"
-        raise Refused(EINVAL, f"node {member.name!r} is {what}")
-    if any(member.incarnation == other.incarnation or member.peer == other.peer for other in now.members):
+    if current.is_single:
+        reason = "this single server has no port for other nodes"
+        raise Refused(EINVAL, f"{reason}; stop it, give it a name and addresses with `keelfs cluster init`, and start it again")
+    existing = current.get(member.name)
+    if existing is not None:
+        problem = (
+            "already a member" if existing.incarnation == member.incarnation else "the name of another disk; remove it first"
+        )
+        raise Refused(EINVAL, f"node {member.name!r} is {problem}")
+    if any(member.incarnation == other.incarnation or member.peer == other.peer for other in current.members):
         raise Refused(EINVAL, f"the disk or the peer address of {member.name!r} belongs to another member")
-    if len(now.members) >= MEMBERS_MAX:
-        raise Refused(EINVAL, f"the cluster has {len(now.members)} members, which is the limit")
-    return _with(now, (*now.members, replace(member, voter=False)))
+    if len(current.members) >= MEMBERS_MAX:
+        raise Refused(EINVAL, f"the cluster has {len(current.members)} members, which is the limit")
+    return _with_members(current, (*current.members, replace(member, voter=False)))
 
 
-def promote(now: Membership, name: str) -> Membership:
+def promote(current: Membership, name: str) -> Membership:
     """Make a learner a voter. Raises Refused."""
-    member = _member(now, name)
+    member = _member(current, name)
     if member.voter:
         raise Refused(EINVAL, f"node {name!r} is a voter already")
-    return _with(now, tuple(replace(m, voter=True) if m is member else m for m in now.members))
+    return _with_members(current, tuple(replace(m, voter=True) if m is member else m for m in current.members))
 
 
-def remove(now: Membership, name: str) -> Membership:
+def remove(current: Membership, name: str) -> Membership:
     """Remove a node. Raises Refused; the last voter cannot leave."""
-    member = _member(now, name)
-    if now.voters == {name}:
+    member = _member(current, name)
+    if current.voters == {name}:
         raise Refused(EINVAL, f"node {name!r} is the only voter; a cluster cannot be without one")
-    return _with(now, tuple(m for m in now.members if m is not member))
+    return _with_members(current, tuple(m for m in current.members if m is not member))
 
 
-def move(now: Membership, found: Mapping[tuple[str, str], Addresses]) -> Membership:
-    """Give members new addresses. `found`: by name and incarnation. Ignores other nodes, and invalid addresses."""
+def move(current: Membership, announced: Mapping[tuple[str, str], Addresses]) -> Membership:
+    """Update the members' addresses from `announced`, which is keyed by (name, incarnation).
+
+    Non-members and invalid addresses are ignored.
+    """
 
     def moved(member: Member) -> Member:
-        at = found.get((member.name, member.incarnation))
-        if at is None or not all(map(is_address, at)):
+        addresses = announced.get((member.name, member.incarnation))
+        if addresses is None or not all(map(is_address, addresses)):
             return member
-        return replace(member, peer=at.peer, client=at.client, admin=at.admin)
+        return replace(member, peer=addresses.peer, client=addresses.client, admin=addresses.admin)
 
-    return _with(now, tuple(map(moved, now.members)))
+    return _with_members(current, tuple(map(moved, current.members)))
 
 
 def is_address(text: str) -> bool:
-    """Whether another node could connect to this: host:port, with neither of them left to the kernel's choice."""
-    return len(text) <= ADDRESS_MAX and _ADDRESS.fullmatch(text) is not None and text.rpartition(":")[0] not in _EVERYWHERE
+    """Whether `text` is a host:port that another node could connect to, so neither a wildcard host nor port 0."""
+    return len(text) <= ADDRESS_MAX and _ADDRESS.fullmatch(text) is not None and text.rpartition(":")[0] not in _WILDCARD_HOSTS
 
 
 def require_quorum(after: Membership, reachable: frozenset[str]) -> None:
@@ -153,19 +162,19 @@ def require_quorum(after: Membership, reachable: frozenset[str]) -> None:
 
 
 def acquaintances(newest_first: Sequence[Membership]) -> Membership:
-    """All members of any of these memberships, with the newest known addresses: the nodes to stay connected to while a change
-    is uncommitted.
+    """Return the union of these memberships, with the newest known addresses. These are the nodes to stay connected to while a
+    change is uncommitted.
 
     An uncommitted change may never be committed. A node that had disconnected from a removed member could not learn from it
     that the removal had failed, and could not elect it.
     """
     newest = newest_first[0]
-    known = {member.name: member for membership in reversed(newest_first) for member in membership.members}
-    return _with(newest, tuple(known.values()))
+    by_name = {member.name: member for membership in reversed(newest_first) for member in membership.members}
+    return _with_members(newest, tuple(by_name.values()))
 
 
 def encode(membership: Membership) -> bytes:
-    """The wire form; equal memberships give equal bytes."""
+    """Encode a membership deterministically: equal memberships give equal bytes."""
     members = [
         pb.Member(name=m.name, incarnation=m.incarnation, peer=m.peer, client=m.client, admin=m.admin, voter=m.voter)
         for m in membership.members
@@ -180,7 +189,7 @@ def decode(data: bytes, index: int) -> Membership:
     except Exception as error:
         raise ValueError(f"not a membership: {error}") from error
     members = tuple(Member(m.name, m.incarnation, m.peer, m.client, m.admin, m.voter) for m in message.members)
-    membership = _with(Membership(index=index), members)
+    membership = _with_members(Membership(index=index), members)
     for member in () if membership.is_single else members:
         try:
             check(member)
@@ -198,12 +207,12 @@ def check(member: Member) -> None:
             raise Refused(EINVAL, f"{address[:64]!r} of node {member.name!r} is not host:port")
 
 
-def _member(now: Membership, name: str) -> Member:
-    member = now.get(name)
+def _member(current: Membership, name: str) -> Member:
+    member = current.get(name)
     if member is None:
         raise Refused(EINVAL, f"there is no node {name[:64]!r} in the cluster")
     return member
 
 
-def _with(now: Membership, members: tuple[Member, ...]) -> Membership:
-    return Membership(tuple(sorted(members, key=lambda member: member.name)), now.index)
+def _with_members(current: Membership, members: tuple[Member, ...]) -> Membership:
+    return Membership(tuple(sorted(members, key=lambda member: member.name)), current.index)

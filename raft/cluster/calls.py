@@ -1,4 +1,4 @@
-"""The calls that wait for an answer. Each gets exactly one: its result, or an error that says what is known about it."""
+"""Tracks pending calls. Each gets exactly one answer: its result, or an error that says whether it may have taken effect."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class PendingCalls:
         return call
 
     def answer(self, token: object, outcome: object) -> None:
-        """Complete a call, unless `fail_all` has answered it already: the node may still return its token."""
+        """Complete a call. Does nothing if `fail_all` has already answered it, since the node may still return its token."""
         assert isinstance(token, PendingCall)
         if token in self.open:
             self.open.discard(token)
@@ -65,7 +65,7 @@ class PendingCalls:
             self.answer(heapq.heappop(reads)[2], applied)
 
     async def drain(self, reason: str, timeout_s: float) -> None:
-        """Refuse new calls, and wait until the open ones are answered or the time is up."""
+        """Refuse new calls, and wait until the pending ones are answered or the timeout expires."""
         self.stopped = self.stopped or reason
         if self.open:
             self._drained = asyncio.Event()

@@ -1,10 +1,10 @@
-"""Decides when the node runs: its inputs, flushes, syncs and timers, and the handlers of its events.
+"""Schedules the node's inputs, flushes, syncs and timers, and runs the handlers of its events.
 
 Rules:
-- Inputs for the node wait while a sync runs in its thread. After each input, one flush follows for all inputs of this turn of
-  the loop. Messages are flushed as soon as their socket is drained, which saves a turn.
-- The node must not be called while it reports events. So events are queued, and handled in their order after each flush.
-  A long backlog of them pauses at intervals, so that heartbeats are answered meanwhile.
+- Inputs are queued while a sync runs in its thread. All inputs of one event loop iteration share one flush. Messages from peers
+  are flushed as soon as their socket is drained, which saves an iteration.
+- The node is not reentrant, so its events are queued, and handled in order after each flush. While it works through a long
+  backlog, the driver regularly yields to the loop, so that heartbeats are still answered.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from keelfs.raft.peer.peer_transport import HelloState
 log = get_logger(__name__)
 Ts = TypeVarTuple("Ts")
 
-_OVERLOAD_LOOK_S: Final = 0.02
-_READERS_S: Final = 0.1  # for how long after a read more reads are expected
+_OVERLOAD_POLL_S: Final = 0.02
+_READERS_S: Final = 0.1  # after a read, more reads are expected for this long
 _TIMER_MIN_S: Final = 0.001  # uvloop rounds to milliseconds: a shorter timer would spin
-_APPLY_S: Final = 0.001  # how long a backlog of events is handled before the loop serves others
+_APPLY_S: Final = 0.001  # how long events are handled before yielding to the loop
 
 
 class DriverOwner(Protocol):
@@ -45,9 +45,9 @@ class DriverOwner(Protocol):
 
 
 class NodeDriver:
-    #: Set by the owner before any input. The node is made last, because its transport and its events need the driver.
+    #: Set by the owner before any input. The node is created last, because its transport and event handler need the driver.
     node: RaftNode
-    #: Set likewise. Called after the node has ticked, while no sync runs.
+    #: Also set by the owner. Called after each tick of the node, and never during a sync.
     on_tick: Callable[[], None]
 
     def __init__(
@@ -56,9 +56,9 @@ class NodeDriver:
         self.owner = owner
         #: Handlers of the node's events that have not run yet.
         self.events: deque[Callable[[], None]] = deque()
-        #: Applied entries that the node has not heard of yet: index and digest.
+        #: (index, digest) of the applied entries that have not been reported to the node yet.
         self.applied: deque[tuple[int, bytes]] = deque()
-        #: A handler sets this to hold the events back until it is done.
+        #: A handler sets this to pause event handling until the future is done.
         self.awaited: asyncio.Future[object] | None = None
         self._state = state
         self._calls = calls
@@ -67,29 +67,29 @@ class NodeDriver:
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._proposals: deque[tuple[bytes, PendingCall]] = deque()
-        self._inputs: deque[Callable[[], None]] = deque()  # wait for the end of a sync
+        self._inputs: deque[Callable[[], None]] = deque()  # deferred until the running sync finishes
         self._handling = False
         self._flush_due = False  # there was an input or a proposal since the last flush began
         self._flush_scheduled = False
-        self._relief = Alarm(self._flush_soon)  # looks again whether the state machine is overloaded
+        self._overload_timer = Alarm(self._flush_soon)  # rechecks whether the state machine is overloaded
         self._next_tick = Alarm(self.tick)
-        self._batch_timer = Alarm(self._on_batch_timer)  # flushes what the node holds back
-        self._batch_at = math.inf  # when it fires
+        self._batch_timer = Alarm(self._on_batch_timer)  # flushes the entries that the node is batching
+        self._batch_at = math.inf  # when the batch timer fires
         self._read_at = -math.inf
-        self._tick_due_s = math.inf  # by the waiting clock
-        self._awaited_since_s = math.inf  # likewise; infinite while no event is held back
+        self._tick_due_s = math.inf  # when the next tick is due, by `waiting_clock`
+        self._awaited_since_s = math.inf  # when event handling paused, by `waiting_clock`; infinite if not paused
 
     def close(self) -> None:
         """Stop ticking and flushing the node."""
         self._closed = True
-        for alarm in (self._next_tick, self._batch_timer, self._relief):
+        for alarm in (self._next_tick, self._batch_timer, self._overload_timer):
             alarm.close()
 
     def is_stuck(self) -> bool:
         """See api.ClusterControl."""
         node = self.node
         if self._syncer.busy and len(node.members.voters) > 1:
-            since_s = self._tick_due_s  # it has sent no heartbeat since then
+            since_s = self._tick_due_s  # the sync blocks ticks, so no heartbeat has been sent since then
         else:
             since_s = math.inf if node.leader == node.name else self._awaited_since_s
         return waiting_clock() - since_s > node.timing.election_max_s
@@ -111,20 +111,21 @@ class NodeDriver:
         self._read_at = time.monotonic()
 
     def input(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
-        """Call the node. A flush follows, which all inputs of this turn share."""
+        """Call a method of the node, and schedule a flush. All inputs of one loop iteration share that flush."""
         self.call(step, *arguments)
         self._flush_soon()
 
     def call(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
-        """Call the node, at once or after the sync that is running. The caller sees to the flush."""
+        """Call a method of the node now, or after the running sync. The caller must arrange for a flush."""
         if self._syncer.busy:
+            # The node must not change its log while another thread is syncing it.
             self._inputs.append(partial(step, *arguments))
         else:
-            self._contained(step, *arguments)
+            self._run_or_halt(step, *arguments)
             self._flush_due = True
 
     def tick(self) -> None:
-        """Tick the node now, and from then on whenever it asks for it."""
+        """Tick the node, and schedule the next tick after the delay that it requests."""
         self._next_tick.cancel()
         if not self._closed:
             waits, now_s = self.node.examination.waits, waiting_clock()
@@ -139,14 +140,14 @@ class NodeDriver:
         self._tick_due_s = waiting_clock() + delay
         self._next_tick.reset(delay)
 
-    def _contained(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
-        """Run a step. An unexpected exception is a bug that may leave the node half changed, so the node stops sending."""
+    def _run_or_halt(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
+        """Run a step, and halt the node on an unexpected exception, because its state may then be inconsistent."""
         try:
             step(*arguments)
         except Exception as error:
-            self._bug(error)
+            self._halt_on_bug(error)
 
-    def _bug(self, error: Exception) -> None:
+    def _halt_on_bug(self, error: Exception) -> None:
         log.error("a defect stops the node", exc_info=error)
         self.node.halt(Stopped(f"the node failed: {error!r}"))
 
@@ -165,10 +166,11 @@ class NodeDriver:
 
     def disconnected(self, name: str) -> None:
         self.input(self.node.disconnected, name)
+        # Losing the leader's connection shortens the election timeout, so the tick timer must be set again.
         self.tick()
 
     def receive(self, name: str, message: Message) -> None:
-        self.call(self.node.receive, name, message)  # `drained` follows, and flushes
+        self.call(self.node.receive, name, message)  # the transport calls `drained` next, which flushes
 
     def drained(self) -> None:
         if self._flush_due:
@@ -179,11 +181,12 @@ class NodeDriver:
     def flush(self) -> None:
         """Let the node send, sync its log and commit, then handle its events."""
         if self._closed or self._syncer.busy:
-            return  # the end of a sync flushes again
+            return  # if a sync is running, `_synced` schedules the next flush
         self._flush_due = False
-        self._contained(self._begin_flush)
+        self._run_or_halt(self._begin_flush)
         if self.node.needs_sync:
-            # A follower, or a leader with a lone writer, has nothing to do during the sync, so it may block the loop.
+            # A follower, or a leader with a single writer, has nothing else to do during the sync, so the sync may block the
+            # loop.
             idle = len(self._calls.open) <= 1 and time.monotonic() - self._read_at > _READERS_S
             self._syncer.run(self._sync, self.node.raft_log.unsynced_bytes, self._sync_ended, idle=idle)
         else:
@@ -193,19 +196,22 @@ class NodeDriver:
         self._flush_due = True
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            self._loop.call_soon(self._on_turn)
+            self._loop.call_soon(self._flush_if_due)
 
-    def _on_turn(self) -> None:
+    def _flush_if_due(self) -> None:
         self._flush_scheduled = False
         if self._flush_due:
             self.flush()
 
-    def _watch_batch(self) -> None:
-        """Have a timer fire when the node's batch is due, or sooner: moving it for every entry would cost more."""
+    def _arm_batch_timer(self) -> None:
+        """Make sure that the timer fires no later than the node's batch is due.
+
+        The timer is never postponed, because firing early is cheaper than resetting it for every entry.
+        """
         delay = max(self.node.flush_in(), _TIMER_MIN_S)
-        at = time.monotonic() + delay
-        if at + _TIMER_MIN_S < self._batch_at:
-            self._batch_at = at
+        due_at = time.monotonic() + delay
+        if due_at + _TIMER_MIN_S < self._batch_at:
+            self._batch_at = due_at
             self._batch_timer.reset(delay)
 
     def _on_batch_timer(self) -> None:
@@ -213,7 +219,7 @@ class NodeDriver:
         if self._syncer.busy or self.node.flush_in() <= 0:
             self._flush_soon()
         else:
-            self._watch_batch()
+            self._arm_batch_timer()
 
     def _begin_flush(self) -> None:
         self._report_applied()
@@ -231,11 +237,13 @@ class NodeDriver:
             self._flush_soon()
 
     def _report_applied(self) -> None:
-        """Tell the node what was applied. While the state machine is overloaded this waits, because the node hands over only a
-        bounded amount beyond the last report."""
+        """Report the applied entries to the node, unless the state machine is overloaded.
+
+        Delaying the report creates backpressure: the node hands over only a bounded number of entries beyond the last report.
+        """
         applied = self.applied
         if applied and self._state.overloaded:
-            self._relief.set(_OVERLOAD_LOOK_S)
+            self._overload_timer.set(_OVERLOAD_POLL_S)
             return
         while applied:
             self.node.applied(*applied.popleft())
@@ -251,14 +259,14 @@ class NodeDriver:
     def _synced(self, failure: Exception | None) -> None:
         """Finish the flush after a sync has succeeded or failed, then handle the inputs that have waited for it."""
         if failure is None or isinstance(failure, ReplicationError):
-            self._contained(self.node.end_flush, failure)
-            self._watch_batch()
+            self._run_or_halt(self.node.end_flush, failure)
+            self._arm_batch_timer()
         else:
-            self._bug(failure)
+            self._halt_on_bug(failure)
         if self._inputs:
             inputs, self._inputs = self._inputs, deque()
             for step in inputs:
-                self._contained(step)
+                self._run_or_halt(step)
             self._flush_due = True
         if self._flush_due:
             self._flush_soon()  # also for proposals that came during the sync
@@ -269,18 +277,22 @@ class NodeDriver:
     # -- events ----------------------------------------------------------------------------------------------------------------
 
     def _handle_events(self) -> None:
-        """Handle the queued events. Handlers may call the replicator, which may add more."""
+        """Handle the queued events. Handlers may call the replicator, which may queue more events."""
+        # A handler can cause a nested flush. Without `_handling`, later events would then run before the current one finished.
         if self.events and not self._handling:
             self._handling = True
             self._handle_some()
 
     def _handle_some(self) -> None:
-        """Handle events for a moment. The rest of a backlog has one turn after the other, however many steps add to it."""
-        events, until = self.events, time.monotonic() + _APPLY_S
+        """Handle events for about _APPLY_S, and schedule the rest for the next loop iteration.
+
+        `_handling` stays set meanwhile, so a backlog gets one time slice per iteration, however many flushes add to it.
+        """
+        events, deadline = self.events, time.monotonic() + _APPLY_S
         try:
             while events:
                 events.popleft()()
-                if self.awaited is not None or time.monotonic() > until:
+                if self.awaited is not None or time.monotonic() > deadline:
                     break
         finally:
             self._handling = bool(events)
@@ -292,4 +304,4 @@ class NodeDriver:
                 self._loop.call_soon(self._handle_some)
         self._calls.serve_reads(self._state.index_applied)
         if self.applied and self.node.commit_index > self.node.handed_index and not self._state.overloaded:
-            self._flush_soon()  # the node waits for the report
+            self._flush_soon()  # the node needs the report before it hands over more entries

@@ -1,4 +1,4 @@
-"""Handles the node's events: applies committed entries, answers calls, and follows the node's role and membership.
+"""Handles the node's events: applies committed entries, answers calls, and tracks the node's role and membership.
 
 Rules:
 - An event only queues its handler, which the driver runs later. So the role and the membership here are those of the last
@@ -28,6 +28,8 @@ log = get_logger(__name__)
 
 
 class Standing(NamedTuple):
+    """A node's role, the leader that it knows, and its term."""
+
     role: str
     leader: str | None
     term: int
@@ -85,7 +87,8 @@ class EventHandler:
 
     def halted(self, error: ReplicationError) -> None:
         if isinstance(error, StateWrong):
-            self._on_state_wrong(str(error))  # now: the process may end before the queue is handled
+            # Mark the disk right away, because the process may exit before the queue is handled.
+            self._on_state_wrong(str(error))
         self._events.append(partial(self.fail, error))
 
     # -- their handlers --------------------------------------------------------------------------------------------------------
@@ -96,6 +99,7 @@ class EventHandler:
         try:
             self._finish(entry, token, self._apply_one(entry, token))
         except Exception as error:
+            # Skipping the entry would make this replica diverge, and retrying it would repeat its side effects (hazard E11).
             log.exception("applying entry %d failed; the node stops", entry.index)
             stopped = Stopped(f"applying entry {entry.index} failed: {error!r}")
             stopped.__cause__ = error
@@ -106,7 +110,7 @@ class EventHandler:
         if isinstance(result, asyncio.Future):
             self._driver.awaited, result = result, UNFINISHED
         if result is UNFINISHED:
-            # The same entry stays first, so later events keep their order while the loop serves others.
+            # Requeue the entry at the front, so that later events cannot overtake it while the loop does other work.
             self._events.appendleft(partial(self._apply, entry, token))
             return
         self._driver.applied.append((entry.index, self._state.digest))
@@ -120,6 +124,8 @@ class EventHandler:
         if entry.kind == MARKER:
             self._state.mark(entry.index, entry.payload)
         else:
+            # Internal entries must advance the applied index too, or the state's index would no longer match the log's (hazard
+            # E22).
             self._state.skip(entry.index)
             if entry.kind == NOOP and self.standing.role == "leader" and entry.term == self.standing.term:
                 self._set_leading(True)  # the state now holds everything that earlier leaders acknowledged
@@ -141,7 +147,7 @@ class EventHandler:
         self._transport.reconcile()
 
     def fail(self, error: ReplicationError) -> None:
-        """Stop for good, and tell the owner why."""
+        """Stop permanently, and report the error to the owner."""
         if not self._broken:
             self.abort(str(error))
             self._driver.input(self._driver.node.halt, error)  # so that the others elect a leader at once
@@ -149,7 +155,7 @@ class EventHandler:
             self._failed.set_result(error)
 
     def abort(self, reason: str) -> None:
-        """Apply nothing more, and answer all calls with Stopped."""
+        """Stop applying entries, and fail all calls with Stopped."""
         self._broken = True
         self._calls.fail_all(reason)
         self._set_leading(False)

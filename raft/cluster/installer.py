@@ -1,4 +1,4 @@
-"""The steps of making and installing a state image that touch the log or the node. image/transfer.py does the rest."""
+"""The steps of creating and installing a state image that touch the log or the node. image/transfer.py does the rest."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class ImageInstaller:
         await self._between_syncs(self._raft_log.cancel_reset)
 
     def installed(self, image: ImageMeta, membership: Membership, digest: bytes) -> None:
-        self._driver.applied.clear()  # they describe the old state
+        self._driver.applied.clear()  # these digests describe the replaced state
         self._calls.serve_reads(self._state.index_applied)
         self._driver.input(self._driver.node.installed, image, membership, digest)
 

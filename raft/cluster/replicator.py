@@ -5,7 +5,7 @@
 Implements api.Replicator and api.ClusterControl. Everything runs on the event loop that called `start`, except syncs of a slow
 disk (syncer.py) and work on state image files.
 
-This class opens the files, joins the parts of this package, and passes each call on to one of them.
+This class opens the files, connects the components of this package, and delegates each call to one of them.
 
 Not here: decisions about the log (node.py), state image files (transfer.py), access control for peers (peer_transport.py).
 """
@@ -63,7 +63,10 @@ _RECORD_INTERVAL_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class ClusterOptions:
-    """The defaults are those of a single server, which opens no port and founds its cluster at its first start."""
+    """The options of a replicator.
+
+    The defaults describe a single server, which opens no peer port and founds its cluster when it first starts.
+    """
 
     name: str = SINGLE_NAME
     peer_listen: str | None = None  # host:port for other nodes
@@ -75,8 +78,8 @@ class ClusterOptions:
     queue_bytes_max: int = 64 << 20
     batch_bytes_max: int = 4 << 20
     stop_s: float = 2.0  # how long `stop` waits for accepted proposals
-    state_format: int = 0  # the newest that the state machine supports; the other nodes are told
-    addresses: Addresses | None = None  # where this node is now; the leader records them if the membership has others
+    state_format: int = 0  # the newest format that the state machine supports; announced to the other nodes
+    addresses: Addresses | None = None  # the current addresses; the leader updates the membership if they differ
 
 
 class ClusterReplicator:
@@ -115,7 +118,7 @@ class ClusterReplicator:
         self._images: ImageTransfer
         self._node: RaftNode
 
-    # -- life ------------------------------------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Recover the log and connect to the other nodes. Raises LogCorrupt, OSError (also for the peer port),
@@ -137,11 +140,14 @@ class ClusterReplicator:
         self._driver.tick()
 
     async def replayed(self) -> None:
-        """Wait until a lone voter, which `start` has elected, has applied its whole log. Raises ReplicationError, or the
-        exception of the state machine."""
+        """Wait until a sole voter, which elects itself in `start`, has applied its whole log.
+
+        Raises ReplicationError, or the exception of the state machine.
+        """
         try:
             await self.read_barrier()
         except NotLeader:
+            # A sole voter loses the leadership only if its disk has no space for the no-op entry of its new term.
             raise Refused(errno.ENOSPC, f"the disk of {self._directory} has no room for the log; free some space") from None
         except Stopped:
             if not self.failed.done():
@@ -164,10 +170,12 @@ class ClusterReplicator:
         disk.make_directory(self._directory)
         diverged.require_unmarked(disk, self._directory)
         if options.peer_listen is None and not {BASE_NAME, HARD_STATE_NAME} <= set(disk.list(self._directory)):
-            self._found_single()  # it has voted only for itself, so its log tells all that a lost hard state did
+            # This also rebuilds a lost hard state from the log, which is safe because a single server has only ever voted for
+            # itself.
+            self._found_single()
         identity = load_identity(disk, self._directory)
         if identity is None:
-            raise LogCorrupt(_no_identity(disk, self._directory))
+            raise LogCorrupt(_missing_identity_message(disk, self._directory))
         self.identity = identity
         self._raft_log = RaftLog.open(
             self._directory,
@@ -270,11 +278,13 @@ class ClusterReplicator:
         return self._calls.stopped is None and self._events.leading and self._state.index_applied >= self._node.commit_index
 
     async def read_barrier(self) -> int:
-        index: int = await self._ask(lambda call: self._node.read(call))  # before `start` there is no node
+        # A lambda, since `_node` exists only after `start`.
+        index: int = await self._request(lambda call: self._node.read(call))
         return index
 
     def trim(self, index: int) -> None:
         if self._calls.stopped is None:
+            # Entries whose effects are only in memory must stay in the log, or a restart would lose them (hazard E4).
             self._driver.input(self._trim, min(index, self._state.index_durable))
 
     def _trim(self, index: int) -> None:
@@ -315,19 +325,20 @@ class ClusterReplicator:
         return hasattr(self, "_events") and self._events.leading
 
     def leader(self) -> Member | None:
-        name = self._events.standing.leader if hasattr(self, "_events") else None  # the ports are open during recovery
+        # Clients can already connect during recovery, before `_events` exists.
+        name = self._events.standing.leader if hasattr(self, "_events") else None
         return None if name is None else self._events.membership.get(name)
 
     def alone_s(self) -> float:
-        is_refused = any(one.reason == Reason.NOT_MEMBER for one in self._transport.refused_by.values())
+        is_refused = any(refusal.reason == Reason.NOT_MEMBER for refusal in self._transport.refused_by.values())
         return math.inf if is_refused or self._options.name not in self.membership else self._node.alone_s()
 
     async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:
-        changed: Membership = await self._ask(lambda call: self._node.change(change, call, force=force))
+        changed: Membership = await self._request(lambda call: self._node.change(change, call, force=force))
         return changed
 
     async def transfer(self, name: str) -> str:
-        leader: str = await self._ask(lambda call: self._node.transfer(name, call))
+        leader: str = await self._request(lambda call: self._node.transfer(name, call))
         return leader
 
     def introduce(self, peers: Mapping[str, str]) -> None:
@@ -347,7 +358,7 @@ class ClusterReplicator:
         self._node.examination.waits.record(wait, seconds)
 
     async def propose_marker(self, payload: bytes) -> int:
-        index: int = await self._ask(lambda call: self._node.propose(payload, call, MARKER))
+        index: int = await self._request(lambda call: self._node.propose(payload, call, MARKER))
         return index
 
     def report_state(self, index: int, digest: bytes) -> None:
@@ -378,11 +389,11 @@ class ClusterReplicator:
         self._calls.require_running()
         return await self._images.save()
 
-    async def _ask(self, question: Callable[[PendingCall], None]) -> Any:
-        """Ask the node something that it answers with an event. Raises ReplicationError."""
+    async def _request(self, request: Callable[[PendingCall], None]) -> Any:
+        """Make a request to the node, and wait for the event that answers it. Raises ReplicationError."""
         self._calls.require_running()
         future: asyncio.Future[Any] = self._loop.create_future()
-        self._driver.input(question, self._calls.add(partial(settle, future)))
+        self._driver.input(request, self._calls.add(partial(settle, future)))
         return await future
 
 
@@ -390,7 +401,7 @@ class ClusterReplicator:
 async def running_alone(
     directory: Path, state: StateMachine, options: ClusterOptions | None = None
 ) -> AsyncIterator[ClusterReplicator]:
-    """Run the replicator of a stopped single server, for an offline tool. `state` holds the whole log when the body begins."""
+    """Run the replicator of a stopped single server, for an offline tool. On entry, the whole log is applied to `state`."""
     replicator = ClusterReplicator(directory, state, options)
     await replicator.start()
     try:
@@ -401,7 +412,7 @@ async def running_alone(
 
 
 class _MemberRecords:
-    """What a leader records about the other members: how far their logs are, and their new addresses."""
+    """Periodically records, on the leader, the other members' log positions and changed addresses."""
 
     def __init__(self, driver: NodeDriver, calls: PendingCalls, transport: PeerTransport, book: PeerBook) -> None:
         self._driver = driver
@@ -417,41 +428,47 @@ class _MemberRecords:
         if self._driver.node.role == LEADER and now >= self._due_at:
             self._due_at = now + _RECORD_INTERVAL_S
             self._record_progress()
-            asyncio.get_running_loop().call_soon(self._record_moves)  # not within the driver's tick
+            asyncio.get_running_loop().call_soon(self._record_moves)  # deferred, to avoid reentering the driver
 
     def _record_progress(self) -> None:
-        """Record how far each follower's log is committed and durable: it can lose that only by losing its disk."""
+        """Record each follower's last committed and durable entry, which it can lose only through a disk fault."""
         node = self._driver.node
         for name, peer in node.peers.items():
+            # A later leader may legitimately truncate uncommitted entries. Recording one would make a healthy disk look like an
+            # old copy.
             index = min(peer.match, node.commit_index)
             if index > node.raft_log.base_index:
                 self._book.note_committed(name, node.raft_log.term_at(index), index)
 
     def _record_moves(self) -> None:
-        """Put the addresses that the members announce into the membership. After a refusal, the next call tries again."""
-        node, moved = self._driver.node, partial(move, found=self._transport.announced())
-        if self._is_recording_moves or self._calls.stopped is not None or moved(node.members) == node.members:
+        """Update the membership with the addresses that the members announce. If that is refused, the next call retries."""
+        node = self._driver.node
+        update_addresses = partial(move, announced=self._transport.announced())
+        if self._is_recording_moves or self._calls.stopped is not None or update_addresses(node.members) == node.members:
             return
         self._is_recording_moves = True
-        self._driver.input(partial(node.change, moved, force=True), self._calls.add(self._moved))  # the voters stay the same
+        # The voters stay the same, so the quorum check can be skipped.
+        self._driver.input(partial(node.change, update_addresses, force=True), self._calls.add(self._moved))
 
     def _moved(self, outcome: object) -> None:
         self._is_recording_moves = False
         if isinstance(outcome, Membership):
-            log.info("nodes have new addresses: %s", ", ".join(f"{one.name} at {one.client}" for one in outcome.members))
+            log.info(
+                "nodes have new addresses: %s", ", ".join(f"{member.name} at {member.client}" for member in outcome.members)
+            )
 
 
 def require_base_if_used(disk: Disk, directory: str) -> None:
-    """Raise LogCorrupt if the directory has lost its base file, without which it would pass for a new single server's."""
+    """Raise LogCorrupt if a used directory has lost its base file. It would otherwise be taken for a new single server."""
     names = disk.list(directory)
-    if BOOK_NAME in names and BASE_NAME not in names:  # every start creates the book
+    if BOOK_NAME in names and BASE_NAME not in names:  # every start creates the peer book
         raise LogCorrupt(
             f"{os.path.join(directory, BASE_NAME)} with the members of the cluster is missing; remove this node from the "
             "cluster, and add it again with an empty directory. If there is no other node, use `keelfs backup restore`"
         )
 
 
-def _no_identity(disk: Disk, directory: str) -> str:
+def _missing_identity_message(disk: Disk, directory: str) -> str:
     if BASE_NAME in disk.list(directory):
         return (
             f"{directory}: identity.json with the ID of this node is missing; restore it, or remove this node from the cluster "

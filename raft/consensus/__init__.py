@@ -2,9 +2,9 @@
 
 The node is one object. Its class is split into five files, each a subclass of the one before, on top of pysyncobj's SyncObj:
 
-    Upstream      upstream.py      names for SyncObj's fields; disables its decisions
-    Elections     elections.py     who leads: terms, votes, timeouts
-    Replication   replication.py   the log from leader to followers; the commit index
+    Upstream      upstream.py      readable names for SyncObj's fields; disables its logic
+    Elections     elections.py     leader election: terms, votes, timeouts
+    Replication   replication.py   log replication and the commit index
     Resignation   handover.py      a leader that cannot do its job hands over
     RaftNode      node.py          requests and messages: proposals, members, reads, state images
 
@@ -12,8 +12,8 @@ They are not components, because nearly every rule of Raft uses the same few fie
 Separate objects would each hold a reference to all the others. A class calls the ones after it only through these hooks:
 
     Elections   -> Replication   _become_leader, _leadership_lost
-    Replication -> RaftNode      _offer_image, _compare; RaftNode also extends _leadership_lost and _membership_moved
-    Resignation -> RaftNode      transfer; Resignation extends _become_leader and _stands_back
+    Replication -> RaftNode      _offer_image, _compare_digests; RaftNode also extends _leadership_lost and _refresh_membership
+    Resignation -> RaftNode      transfer; Resignation extends _become_leader and _defers_election
 
 Only RaftNode is instantiated. Rules that need none of those fields are plain objects that the node owns: progress.py,
 batching.py, reads.py, catch_up.py, agreement.py and state_reports.py. Put a new rule there if you can.

@@ -29,9 +29,9 @@ class _Reported:
     """The reports of one other node."""
 
     ahead: deque[tuple[int, bytes]] = field(default_factory=lambda: deque(maxlen=KEPT))  # reports beyond this node's own index
-    agreed: int = 0  # the last index at which its digest equalled this node's
+    agreed: int = 0  # the last index at which its digest matched this node's
     first: int = 0  # the first index at which its digest differed, 0 = none
-    #: index: its digest, this node's
+    #: For each index with a mismatch: (the other node's digest, this node's digest).
     differing: BoundedMap[int, tuple[bytes, bytes]] = field(default_factory=lambda: BoundedMap(DIFFERING_KEPT))
 
 
@@ -63,49 +63,52 @@ class Agreement:
         reported = self._reported.get(name)
         if reported is None:
             reported = self._reported[name] = _Reported()
+        # A follower may apply an entry before the leader does. Its report then waits until this node has a digest to compare.
         ahead = reported.ahead
         if not ahead or ahead[-1] != (index, digest):
             ahead.append((index, digest))
         newest = self.newest[0]
         while ahead and ahead[0][0] <= newest:
-            at, other = ahead.popleft()
-            own = self._own.get(at)
-            if own == other:
-                reported.agreed = max(at, reported.agreed)
-            elif own is not None:
-                reported.first = reported.first or at
-                reported.differing.put(at, (other, own))
+            reported_index, peer_digest = ahead.popleft()
+            own_digest = self._own.get(reported_index)
+            if own_digest == peer_digest:
+                reported.agreed = max(reported_index, reported.agreed)
+            elif own_digest is not None:
+                reported.first = reported.first or reported_index
+                reported.differing.put(reported_index, (peer_digest, own_digest))
         return reported.first
 
     def shared(self, voters: frozenset[str]) -> int:
         """The last index at which a majority of `voters`, including this node, is known to have the same state; 0 if none."""
-        agreed = sorted([one.agreed for name, one in list(self._reported.items()) if name in voters], reverse=True)
+        agreed = sorted([reported.agreed for name, reported in list(self._reported.items()) if name in voters], reverse=True)
         needed = len(voters) // 2
         if not needed:
             return self.newest[0]
         return agreed[needed - 1] if len(agreed) >= needed else 0
 
-    def judge(self, me: str, voters: frozenset[str]) -> DigestVerdict | None:
+    def judge(self, own_name: str, voters: frozenset[str]) -> DigestVerdict | None:
         """Decide which nodes are wrong; None unless a majority of `voters` is known to agree at some index."""
         # Newest first: chain digests never agree again once they differ, so a later index exposes at least as many nodes.
-        for index in sorted({at for reported in self._reported.values() for at in reported.differing}, reverse=True):
-            digests = self._digests(me, index)
+        for index in sorted(
+            {mismatch for reported in self._reported.values() for mismatch in reported.differing}, reverse=True
+        ):
+            digests = self._digests(own_name, index)
             votes = Counter(other for name, other in digests.items() if name in voters)
             digest, count = votes.most_common(1)[0] if votes else (b"", 0)
             wrong = frozenset(name for name, other in digests.items() if other != digest)
             # Only a majority of all voters decides. The leader may be the node that is wrong.
             if count * 2 > len(voters) and wrong:
-                seen = [self._reported[name].first for name in digests if name in self._reported]
-                return DigestVerdict(min(first for first in seen if first), wrong)
+                first_mismatches = [self._reported[name].first for name in digests if name in self._reported]
+                return DigestVerdict(min(first for first in first_mismatches if first), wrong)
         return None
 
-    def _digests(self, me: str, index: int) -> dict[str, bytes]:
-        """All known digests at an index at which some node differs from this one."""
+    def _digests(self, own_name: str, index: int) -> dict[str, bytes]:
+        """Return all known digests at `index`, by node name. At least one node must differ from this node at that index."""
         digests: dict[str, bytes] = {}
         for name, reported in self._reported.items():
             if index in reported.differing:
-                digests[name], digests[me] = reported.differing[index]
+                digests[name], digests[own_name] = reported.differing[index]
         for name, reported in self._reported.items():
             if reported.agreed >= index:
-                digests[name] = digests[me]  # digests that are equal later are equal now
+                digests[name] = digests[own_name]  # chain digests that match at a later index also match at this one
         return digests

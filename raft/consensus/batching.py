@@ -1,13 +1,13 @@
-"""Which followers a leader serves at once, and when the others get a batch. Pure; lives for one leadership.
+"""Decides which followers get entries immediately, and when the others get a batch. Pure; lives for one leadership.
 
-A small entry costs a follower far less than waking up for it does. So only as many voters as the quorum needs are *prompt*:
-they get every entry and every read round at once. The other followers get their entries when the batch closes. Messages with
-entries announce the commit index of the last close, so all followers apply in batches.
+Processing a small entry costs a follower far less than waking up for it. So only as many voters as the quorum needs are
+*prompt*: they get every entry and every read round immediately. The other followers get their entries when the batch closes.
+Messages with entries carry the commit index as of the last close, so all followers apply entries in batches.
 
-A batch closes when it is large or old, and when the quorum is late. That message goes to all followers together, and one that
-answers before a prompt one takes its place.
+A batch closes when it reaches a size or age limit, or when the prompt followers are slow to answer. It is then sent to all
+followers, and a follower that answers before a prompt one replaces it.
 
-This only delays messages, as a network may. No guarantee depends on it.
+Batching only delays messages, as a network may, so no guarantee depends on it.
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ class Batching:
 
     def __init__(self, timing: Timing, flow: Flow) -> None:
         self.prompt: list[str] = []
-        self.last = self.round = self.commit = 0  # the leader's at the last close: what every follower is sent
+        # The leader's last index, read round and commit index when the last batch closed. Every follower is sent at least this
+        # much.
+        self.last = self.round = self.commit = 0
         self._timing = timing
         self._flow = flow
         self._remaining = 0  # bytes until the batch is full
         self._old_at = -inf
-        self._late_at = inf  # while the leader waits for the quorum
+        self._late_at = inf  # the deadline for the quorum's answer; infinite if none is awaited
 
     def add(self, size: int) -> None:
         """Count an entry of `size` bytes that the leader has appended."""
@@ -43,7 +45,7 @@ class Batching:
         return self._remaining <= 0 or now >= self._old_at or now >= self._late_at
 
     def due_at(self, last: int) -> float:
-        """When the batch must close if nothing else happens; `last` is the end of the log. Infinite if nothing is held back."""
+        """Return when the batch must close at the latest, or infinity if nothing is held back. `last` is the last log index."""
         return min(self._late_at, self._old_at) if last > self.last else self._late_at
 
     def close(self, now: float, last: int, round_: int, commit: int) -> None:
@@ -61,14 +63,14 @@ class Batching:
     def quorum_answered(self) -> None:
         self._late_at = inf
 
-    def choose(self, able: Sequence[str], needed: int) -> None:
-        """Make `needed` of the `able` voters prompt, preferably those that are already."""
-        self.prompt = sorted(able, key=lambda name: name not in self.prompt)[:needed]
+    def choose(self, candidates: Sequence[str], needed: int) -> None:
+        """Choose `needed` prompt voters from `candidates`, preferring those that are already prompt."""
+        self.prompt = sorted(candidates, key=lambda name: name not in self.prompt)[:needed]
 
     def overtake(self, name: str, peers: Mapping[str, Progress]) -> None:
         """Let the voter `name`, which is not prompt and has just answered, replace a prompt one that is behind it."""
         peer = peers[name]
-        for place, other in enumerate(self.prompt):
+        for position, other in enumerate(self.prompt):
             if other not in peers or (peers[other].match, peers[other].round) < (peer.match, peer.round):
-                self.prompt[place] = name
+                self.prompt[position] = name
                 return

@@ -5,8 +5,8 @@ Rules:
 - A term or a vote is durable before any other node can learn of it: `set_term` returns when it is, and `flush` sends answers.
 - A node that accepts a leader records its vote for it. So a new disk that joins under an old name, in a term in which the old
   disk voted, can never elect a second leader for that term.
-- A node raises its term only after a majority has said that it would vote for it (PreVote). A node that hears from a leader
-  refuses. So a node that comes back does not depose a leader.
+- A node increments its term only after a majority has agreed to vote for it (PreVote), and nodes that still hear from a leader
+  do not agree. So a node that rejoins the cluster does not depose the leader.
 - A leader that has not heard from a majority for an election timeout steps down: it could not commit anything, and its
   clients should ask another node.
 
@@ -34,10 +34,15 @@ NEVER = float("inf")
 
 
 class NodeEvents(Protocol):
-    """What a node tells its owner. Called on the node's thread, during any of its inputs. Must not call the node."""
+    """The events that a node reports to its owner.
+
+    They are called on the node's thread, during any of its inputs, and must not call back into the node.
+    """
 
     def committed(self, entries: Sequence[tuple[LogEntry, object | None]]) -> None:
-        """Apply these entries in this order; each comes once per process, with the token if it was proposed on this node."""
+        """Called with entries to apply, in order. Each is delivered once per process, with its token if it was
+        proposed here.
+        """
 
     def rejected(self, token: object, error: ReplicationError) -> None:
         """Called when a request has failed, without effect (NotLeader, Refused) or with unknown effect (OutcomeUnknown)."""
@@ -55,10 +60,10 @@ class NodeEvents(Protocol):
         """Called when this node's role, its term or the leader it knows has changed."""
 
     def membership_changed(self, membership: Membership) -> None:
-        """Called when another membership is in force; it may be uncommitted."""
+        """Called when a different membership takes effect; it may be uncommitted."""
 
     def halted(self, error: ReplicationError) -> None:
-        """Called when the node has stopped for good: its disk failed, or continuing would break a guarantee."""
+        """Called when the node has stopped permanently: its disk failed, or continuing would break a guarantee."""
 
 
 class Elections(Upstream):
@@ -76,25 +81,25 @@ class Elections(Upstream):
         self.timing = timing
         self.events = events
         self.stopped: ReplicationError | None = None
-        self.abstains = False  # it votes, and does not become the leader: it is about to stop
+        self.abstains = False  # set shortly before shutdown: the node still votes, but does not run for election
         self._clock = steady(clock)
         self._rng = rng
         self._votes: set[str] = set()
-        self._asking = 0  # the term of the current PreVote round, 0 = none
+        self._pre_vote_term = 0  # the term of the current PreVote round; 0 if there is none
         self._leader_contact_at = -NEVER
-        self._led_at = -NEVER  # when it last heard from a leader, or was one; a lost connection does not reset this
+        self._led_at = -NEVER  # when this node last heard from a leader or was the leader; not reset by a disconnect
         self._replies: list[tuple[str, Message]] = []  # sent when the terms and votes in them are durable
         self._transfer_to: str | None = None
         self._transfer_token: object | None = None
         self._transfer_until = NEVER
-        self._told: tuple[str, str | None, int] | None = None
+        self._reported_role: tuple[str, str | None, int] | None = None
         super().__init__(name, raft_log, send, applied_index)
         # A node that starts does not know whether there is a leader, so it waits a full timeout; a single voter need not.
         self._election_at = self._clock() + (0.0 if self._alone else self._election_timeout())
 
-    # -- small questions -----------------------------------------------------------------------------------------------------
+    # -- state queries -------------------------------------------------------------------------------------------------------
 
-    #: The membership in force: the newest in the log, committed or not (thesis 4.1).
+    #: The membership in effect, which is the newest one in the log, whether or not it is committed (thesis 4.1).
     members: Membership = property(attrgetter("raft_log.membership"))  # type: ignore[assignment]  # read for every entry
 
     @property
@@ -113,6 +118,7 @@ class Elections(Upstream):
         return [member.name for member in self.members.members if member.voter and member.name != self.name]
 
     def _election_timeout(self) -> float:
+        # With equal timeouts, nodes would keep starting elections together and splitting the vote (section 5.2).
         return self._rng.uniform(self.timing.election_min_s, self.timing.election_max_s)
 
     def _hears_leader(self) -> bool:
@@ -122,7 +128,7 @@ class Elections(Upstream):
         return self.leader is not None and self._clock() - self._leader_contact_at < self.timing.election_min_s
 
     def alone_s(self) -> float:
-        """The time since this node last heard from a leader, or was one. Infinite if it has not since its start."""
+        """Return the seconds since this node last heard from a leader or was the leader; infinity if not since it started."""
         return 0.0 if self.role == LEADER else self._clock() - self._led_at
 
     def _is_up_to_date(self, last_index: int, last_term: int) -> bool:
@@ -134,63 +140,75 @@ class Elections(Upstream):
     def _follow(self, term: int, leader: str | None) -> None:
         """Become a follower in `term`, of `leader` if it is known. Ends this node's leadership or candidacy."""
         was_leader = self.role == LEADER
+        # Record the leader as this node's vote, even if it never asked for one. This disk may have replaced one that voted in
+        # this term, and a second vote under the same name could elect a second leader.
         if term > self.term:
             self.set_term(term, leader or "")
         elif leader is not None and not self.voted_for:
             self.set_term(term, leader)
         self.set_role(FOLLOWER)
-        self._asking = 0
+        self._pre_vote_term = 0
         self._votes.clear()
         self._election_at = self._clock() + self._election_timeout()
         if leader is not None:
             self._leader_contact_at = self._clock()
-            self._transfer_is_over(leader)
+            self._finish_transfer(leader)
         self.leader = leader
         if was_leader:
             self._led_at = self._clock()
             self._leadership_lost()
 
     def _note_leader_contact(self, leader: str) -> None:
-        """Record a sign of life from the leader of this term."""
+        """Record a message from the leader of this term, and restart the election timer."""
+        # A term has at most one leader (section 5.2). If there are two, some node has voted twice, and following either leader
+        # could overwrite committed entries.
         if self.leader not in (None, leader) or self.role == LEADER:
             raise LogCorrupt(f"two leaders in term {self.term}: {self.leader or self.name} and {leader}")
         if self.role != FOLLOWER or self.leader is None:
             self._follow(self.term, leader)
         self._leader_contact_at = self._led_at = now = self._clock()
         self._election_at = now + self._election_timeout()
-        self._asking = 0
+        # Abandon any PreVote round. Otherwise a late grant could start an election against a live leader.
+        self._pre_vote_term = 0
 
     def _leadership_lost(self) -> None:
         raise NotImplementedError
 
-    def _tell_role(self) -> None:
-        now = (ROLE_NAMES[self.role], self.leader, self.term)
-        if now != self._told:
-            self._told = now
-            self.events.role(*now)
+    def _report_role(self) -> None:
+        standing = (ROLE_NAMES[self.role], self.leader, self.term)
+        if standing != self._reported_role:
+            self._reported_role = standing
+            self.events.role(*standing)
 
     # -- becoming leader -----------------------------------------------------------------------------------------------------
 
-    def _ask(self) -> None:
-        """Ask whether a majority would vote for this node (PreVote). Late votes of a failed election no longer count."""
+    def _start_pre_vote(self) -> None:
+        """Ask the voters whether they would vote for this node in the next term (PreVote, thesis 9.6)."""
+        # Stop being a candidate first. `_votes` is about to collect pre-votes, and a late vote from the failed election must
+        # not be counted together with them.
         self.set_role(FOLLOWER)
         self.leader = None
-        self._asking = self.term + 1
+        # The real term stays unchanged. Otherwise a partitioned node would raise it at every timeout, and depose the leader
+        # when it reconnects (hazard E20).
+        self._pre_vote_term = self.term + 1
         self._votes = {self.name}
         self._election_at = self._clock() + self._election_timeout()
-        question = PreVote(self._asking, self.raft_log.last_index, self.raft_log.last_term)
+        request = PreVote(self._pre_vote_term, self.raft_log.last_index, self.raft_log.last_term)
         for voter in self._other_voters():
-            self.send(voter, question)
-        self._count_answers()
+            self.send(voter, request)
+        # A sole voter gets no replies, and already has its majority.
+        self._count_pre_votes()
 
-    def _count_answers(self) -> None:
-        if self._asking and self._is_majority(self._votes):
-            self._run()
+    def _count_pre_votes(self) -> None:
+        if self._pre_vote_term and self._is_majority(self._votes):
+            self._campaign()
 
-    def _run(self, *, transfer: bool = False) -> None:
+    def _campaign(self, *, transfer: bool = False) -> None:
         """Start an election (section 5.2)."""
-        self._asking = 0
+        self._pre_vote_term = 0
         self.leader = None
+        # Persist the vote for this node before requesting others. After a crash, it could otherwise vote for another candidate
+        # in the same term.
         self.set_term(self.term + 1, self.name)
         self.set_role(CANDIDATE)
         self._votes = {self.name}
@@ -211,38 +229,45 @@ class Elections(Upstream):
         granted = (
             message.term > self.term and not self._hears_leader() and self._is_up_to_date(message.last_index, message.last_term)
         )
-        # A grant repeats the asked term, so that it counts for that round only. A refusal tells this node's term, so that a
-        # node that is behind learns it.
+        # A grant echoes the requested term, so that it counts only toward an election for that term. A refusal carries this
+        # node's term, so that a sender with a stale term catches up instead of being refused forever.
         self.send(sender, PreVoteReply(message.term if granted else self.term, granted))
 
     def _on_pre_vote_reply(self, sender: str, message: PreVoteReply) -> None:
         if message.granted:
-            if self._asking and message.term == self._asking:
+            # A grant carries the future term that this node asked about, so its higher term must not be adopted.
+            if self._pre_vote_term and message.term == self._pre_vote_term:
                 self._votes.add(sender)
-                self._count_answers()
+                self._count_pre_votes()
         elif message.term > self.term:
             self._follow(message.term, None)
 
     def _on_vote(self, sender: str, message: Vote) -> None:
         if message.term > self.term and self._hears_leader() and not message.transfer:
-            return  # stickiness: also if a node raised its term without PreVote
+            # Leader stickiness (thesis 4.2.3): ignore the request and its term while the leader is alive. Otherwise a node that
+            # has raised its term, even without PreVote, could depose a healthy leader. A transfer is exempt, because the leader
+            # has asked for it.
+            return
+        # One vote per term prevents two leaders (section 5.2); granting it again to the same candidate is harmless. The log
+        # check prevents a leader that lacks a committed entry, since every majority has a node with that entry (section 5.4.1).
         granted = (
             message.term >= self.term
             and (message.term > self.term or self.voted_for in ("", sender))
             and self._is_up_to_date(message.last_index, message.last_term)
         )
+        # Persist the vote before replying, or this node could vote again after a restart (hazard E8).
         if message.term > self.term:
-            self._step_to(message.term, sender if granted else "")
+            self._advance_term(message.term, sender if granted else "")
         elif granted and not self.voted_for:
             self.set_term(self.term, sender)
-        # Only a granted vote delays this node's own election. Otherwise a candidate with a short log could keep the others from
-        # ever running.
+        # Within a term, only a granted vote restarts the election timer. Otherwise a candidate with a short log could keep the
+        # others from ever running.
         if granted:
             self._election_at = self._clock() + self._election_timeout()
         self._replies.append((sender, VoteReply(self.term, granted)))
 
-    def _step_to(self, term: int, voted_for: str) -> None:
-        """Like _follow, but saves the vote for the new term in the same durable write."""
+    def _advance_term(self, term: int, voted_for: str) -> None:
+        """Become a follower in a higher term, and save the term and the vote in a single durable write."""
         self.set_term(term, voted_for)
         self._follow(term, None)
 
@@ -250,16 +275,19 @@ class Elections(Upstream):
         if message.term > self.term:
             self._follow(message.term, None)
         elif message.term == self.term and message.granted and self.role == CANDIDATE:
+            # Only votes of this term count. A voter from an earlier election may have voted for another node since.
             self._votes.add(sender)
             self._count_votes()
 
     # -- handing leadership over ---------------------------------------------------------------------------------------------
 
     def _on_timeout_now(self, sender: str, message: TimeoutNow) -> None:
+        # This election bypasses PreVote and stickiness, so only the current leader may trigger it. A delayed message from an
+        # earlier term would otherwise depose a healthy leader.
         if message.term == self.term and sender == self.leader and self.is_voter and not self.abstains:
-            self._run(transfer=True)
+            self._campaign(transfer=True)
 
-    def _transfer_is_over(self, leader: str) -> None:
+    def _finish_transfer(self, leader: str) -> None:
         """End the leadership transfer and report its outcome, now that a leader is known."""
         token, self._transfer_token = self._transfer_token, None
         self._transfer_to, self._transfer_until = None, NEVER
@@ -275,34 +303,37 @@ class Elections(Upstream):
     # -- time ----------------------------------------------------------------------------------------------------------------
 
     def _tick_elections(self, now: float) -> float:
-        """Give up an overdue transfer, start an election that is due; returns the time of the next call."""
+        """Abort an overdue transfer, and start an election if one is due. Returns the time of the next deadline."""
+        # The leader refuses proposals during a transfer, so without a deadline a dead target would block all writes.
         if self._transfer_to is not None and now >= self._transfer_until:
             self._transfer_failed(f"node {self._transfer_to!r} did not take over in time")
         if self.role == LEADER:
             return self._transfer_until
         if not self.is_voter:
             return self._transfer_until
-        if now >= self._election_at and self._stands_back():
+        if now >= self._election_at and self._defers_election():
             self._election_at = now + self._election_timeout()
         elif now >= self._election_at:
-            self._ask()
+            self._start_pre_vote()
         return min(self._election_at, self._transfer_until)
 
-    def _stands_back(self) -> bool:
-        """Whether this node leaves the election that is due to the others."""
+    def _defers_election(self) -> bool:
+        """Whether this node skips the election that is due, to let another node win."""
         return self.abstains
 
     def disconnected(self, name: str) -> None:
         super().disconnected(name)
         if self.role == LEADER or name != self.leader:
             return
-        # The leader's process has probably ended. Ask for votes early, and answer PreVotes as a node that hears no leader.
+        # The leader's process has probably exited. Start PreVote early, and stop refusing the PreVotes of others, so that
+        # failover does not take a full election timeout. If only this connection broke, the other nodes refuse, and the leader
+        # stays.
         self._leader_contact_at = -NEVER
         soon = self._clock() + self._rng.uniform(self.timing.broken_min_s, self.timing.broken_max_s)
         self._election_at = min(self._election_at, soon)
 
     def not_leader(self) -> NotLeader:
-        """The error for refused proposals; its hint is the leader's address for clients."""
+        """Return a NotLeader error whose hint is the leader's client address, if that is known."""
         leader = self.leader
         member = None if leader in (None, self.name) else self.members.get(leader or "")
         return NotLeader(None if member is None else member.client)

@@ -1,11 +1,12 @@
 """A leader that cannot do its job hands over to a node that can, by the rule in fitness.py.
 
 Rules:
-- Each voter probes the others once a second. A probe carries the sender's strain, and its answers time a majority's round trip.
-  A node whose log hangs sends none, so it is no successor.
-- A node that has just started has measured nothing. It is a successor only when it has had the same work as the leader.
-- If the transfer fails, the leader steps down anyway: its fault may be what keeps the transfer from finishing.
-- A node that has handed over goes on reporting that strain for a while, in case the leadership itself has caused it.
+- Each voter probes the others once a second. A probe carries the sender's strain, and the replies measure the round trip to a
+  majority. A node whose log hangs sends no probes, so it is never chosen as the successor.
+- A node that has just started has no measurements yet. It qualifies as a successor only after it has been under the same load
+  as the leader for a while.
+- If the transfer fails, the leader steps down anyway, because its own fault may be what blocks the transfer.
+- A node that has handed over keeps reporting its old strain for a while, in case the load of leading caused that strain.
 - A node that would have to hand over lets the others run for election first.
 
 One layer of the node, on top of replication.py. No guarantee depends on it.
@@ -29,7 +30,7 @@ from keelfs.raft.fitness import MARGIN, SLOWEST, TOLERATED, RecentWaits, Wait, f
 log = get_logger(__name__)
 
 PROBE_S: Final = 1.0
-_REPORT_S: Final = 4 * PROBE_S  # how long a reported strain counts
+_REPORT_S: Final = 4 * PROBE_S  # how long a reported strain stays valid
 _DAY_S: Final = 86_400.0
 _PENALTY: Final = RetryPolicy(60.0, _DAY_S, growth=10.0)
 
@@ -39,7 +40,7 @@ class _Report(NamedTuple):
 
     probe: Probe
     at: float
-    counts: Counter[Wait]  # of this node's samples, when that process first reported
+    counts: Counter[Wait]  # this node's sample counts when the voter's current process sent its first probe
 
 
 @dataclass(slots=True)
@@ -48,9 +49,9 @@ class Examination:
 
     waits: RecentWaits = field(default_factory=RecentWaits)
     reports: dict[str, _Report] = field(default_factory=dict)  # by voter
-    probe: int = 0  # the newest one's id
+    probe: int = 0  # the ID of the last probe sent
     probe_due_at: float = -NEVER
-    probe_wait_s: Callable[[], float] | None = None  # how long it has waited; None once a majority has answered
+    probe_wait_s: Callable[[], float] | None = None  # returns the last probe's age; None once a majority has answered
     answered: set[str] = field(default_factory=set)
     resigned_term: int = 0
     resignations: int = 0
@@ -62,17 +63,23 @@ class Resignation(Replication):
     examination: Examination
 
     def examine(self, waiting_clock: Callable[[], float]) -> None:
-        """Probe the other voters if that is due, and hand over to a fitter one. Call it after each tick. `waiting_clock` stands
-        still while this process computes."""
+        """Probe the other voters if a probe is due, and hand over the leadership if one of them is clearly fitter.
+
+        Call it after each tick. `waiting_clock` must exclude this process's CPU time.
+        """
         exam, now = self.examination, self._clock()
         if now < exam.probe_due_at or self.stopped is not None or not self.is_voter or self._alone:
             return
+        # If no majority has answered the previous probe, record its age now. Otherwise the slowest round trips would never be
+        # sampled.
         self._end_probe()
         exam.waits.sample()
         if self.role == LEADER and self._transfer_to is None:
             self._resign_if_unfit(now)
         began_s = waiting_clock()
-        exam.probe, exam.probe_due_at, exam.answered = exam.probe + 1, now + PROBE_S, {self.name}
+        exam.probe += 1
+        exam.probe_due_at = now + PROBE_S
+        exam.answered = {self.name}
         exam.probe_wait_s = lambda: waiting_clock() - began_s
         probe = Probe(self.term, exam.probe, self._strain())
         for voter in self._other_voters():
@@ -88,17 +95,21 @@ class Resignation(Replication):
         return max(exam.waits.suspected(), exam.penalty if self._clock() < exam.penalty_until else 0)
 
     def _strains(self) -> dict[str, int]:
-        """What the other connected voters have reported recently."""
-        horizon, reports, voters = self._clock() - _REPORT_S, self.examination.reports.items(), self.members.voters
+        """Return the strains that the other connected voters have recently reported, by name."""
+        horizon = self._clock() - _REPORT_S
+        reports = self.examination.reports.items()
+        voters = self.members.voters
         return {
             name: probe.strain
-            for name, (probe, at, _) in reports
-            if at > horizon and name in voters and self.is_connected(name)
+            for name, (probe, received_at, _) in reports
+            if received_at > horizon and name in voters and self.is_connected(name)
         }
 
     def _on_probe(self, sender: str, message: Probe) -> None:
         if sender in self.members.voters:
             exam, last = self.examination, self.examination.reports.get(sender)
+            # Probe IDs start over when the sender restarts. It then has no samples and would look perfectly fit, so it has to
+            # qualify again.
             counts = last.counts if last is not None and last.probe.id < message.id else exam.waits.counts.copy()
             exam.reports[sender] = _Report(message, self._clock(), counts)
         self.send(sender, ProbeReply(self.term, message.id))
@@ -118,42 +129,49 @@ class Resignation(Replication):
     def _resign_if_unfit(self, now: float) -> None:
         exam = self.examination
         strain, cause = exam.waits.proven()
-        recent = max(self.commit_index - self.flow.promote_lag, self.noop_index)
+        match_min = max(self.commit_index - self.flow.promote_lag, self.noop_index)
         candidates = fitter(strain, self._strains(), self.members.quorum)
         tested = [name for name in candidates if exam.waits.is_proven_since(exam.reports[name].counts)]
-        heir = self._best_voter(name for name in tested if self.peers[name].match >= recent)
-        if not heir:
+        successor = self._best_voter(name for name in tested if self.peers[name].match >= match_min)
+        if not successor:
             return
+        # A transfer has already failed in this term, so step down and leave the choice to an ordinary election.
         if exam.resigned_term == self.term:
             log.warning("this node steps down, because %s and no other node has taken over", cause.text)
             self._follow(self.term, None)
             return
         if now > exam.penalty_until + _DAY_S:
             exam.resignations = 0
-        exam.penalty, exam.penalty_until = min(strain, SLOWEST), now + _PENALTY.delay_s(exam.resignations)
-        exam.resigned_term, exam.resignations = self.term, exam.resignations + 1
-        log.warning("this node hands the leadership over to %s, because %s; check its machine", heir, cause.text)
-        self.transfer(heir, None)
+        # Without the penalty, this node could look fit as soon as it stopped leading, and the leadership could rotate forever.
+        exam.penalty = min(strain, SLOWEST)
+        exam.penalty_until = now + _PENALTY.delay_s(exam.resignations)
+        exam.resigned_term = self.term
+        exam.resignations += 1
+        log.warning("this node hands the leadership over to %s, because %s; check its machine", successor, cause.text)
+        self.transfer(successor, None)
 
     def _best_voter(self, among: Iterable[str]) -> str:
-        """The voter that can take over soonest, preferably a fit one; "" when none of them is connected."""
-        able = {name: self.peers[name] for name in among if name in self.peers and self.is_connected(name)}
-        recent, strains = self.commit_index - self.flow.transfer_lag, self._strains()
+        """Return the voter in `among` that can take over soonest, preferably a fit one, or "" if none is connected."""
+        candidates = {name: self.peers[name] for name in among if name in self.peers and self.is_connected(name)}
+        applied_min, strains = self.commit_index - self.flow.transfer_lag, self._strains()
 
         def rank(name: str) -> tuple[bool, bool, int]:
             is_fit = not fitter(strains.get(name, 0), strains, quorum=0)
-            return is_fit, able[name].has_applied(recent), able[name].match
+            return is_fit, candidates[name].has_applied(applied_min), candidates[name].match
 
-        return max(able, key=rank, default="")
+        return max(candidates, key=rank, default="")
 
     def _become_leader(self) -> None:
-        self.examination.waits.clear()  # an operator may have chosen it after a repair that no sync has shown yet
+        # Discard the old samples. An operator may have chosen this node after repairing it, and stale samples would make it
+        # resign again.
+        self.examination.waits.clear()
         super()._become_leader()
 
-    def _stands_back(self) -> bool:
-        # Only for one timeout: it may have the only log that can win.
+    def _defers_election(self) -> bool:
+        # A strained node defers for only one election timeout, because it may be the only node whose log is recent enough to
+        # win.
         is_early = self.alone_s() <= self.timing.election_max_s + self.timing.heartbeat_s
-        return super()._stands_back() or (is_early and bool(fitter(self._strain(), self._strains(), self.members.quorum)))
+        return super()._defers_election() or (is_early and bool(fitter(self._strain(), self._strains(), self.members.quorum)))
 
     def transfer(self, name: str, token: object) -> None:
         raise NotImplementedError

@@ -1,8 +1,9 @@
 """The messages between the nodes of a cluster, as values. peer_wire.py encodes and decodes them.
 
-Every message carries the sender's term (Raft, figure 2). Answers repeat what identifies the question, so that late, duplicate
-or reordered answers are recognised. `Pre*` are the rounds of PreVote (thesis, section 9.6). State images are pulled: the leader
-offers one, and the follower requests piece after piece, so the follower decides the speed, the order and where to resume.
+Every message carries the sender's term (Raft, figure 2). Replies echo the fields that identify their request, so that late,
+duplicate or reordered replies are recognized. The `Pre*` messages implement PreVote (thesis, section 9.6). State images are
+pulled: the leader offers one, and the follower requests it piece by piece, so the follower decides the speed, the order and
+where to resume.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class ImageMeta:
 
 @dataclass(frozen=True, slots=True)
 class PreVote:
-    """Would you vote for me in `term`? Changes nothing on either side."""
+    """Asks whether the receiver would vote for the sender in `term`. It changes neither node's term or vote."""
 
     term: int
     last_index: int
@@ -33,7 +34,7 @@ class PreVote:
 
 @dataclass(frozen=True, slots=True)
 class PreVoteReply:
-    """The answer to a PreVote. `term` repeats the question's term when granted, else it is the sender's."""
+    """The reply to a PreVote. `term` echoes the request's term if granted, and is the sender's own term otherwise."""
 
     term: int
     granted: bool
@@ -41,7 +42,7 @@ class PreVoteReply:
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A request for a vote. `transfer`: the leader itself asked for this election, so leader stickiness does not apply."""
+    """A request for a vote. `transfer` is set if the leader asked for this election, which overrides leader stickiness."""
 
     term: int
     last_index: int
@@ -55,10 +56,11 @@ class VoteReply:
     granted: bool
 
 
-@dataclass(slots=True)  # not frozen, which would take five times as long to make
+@dataclass(slots=True)  # not frozen, because that would make construction five times slower
 class Append:
-    """Entries after (`prev_index`, `prev_term`); without entries it is a heartbeat. `round` numbers the leader's read
-    confirmations.
+    """Raft's AppendEntries: the entries that follow (`prev_index`, `prev_term`), or a heartbeat if there are none.
+
+    `round` is the number of the leader's latest read confirmation round.
     """
 
     term: int
@@ -71,8 +73,12 @@ class Append:
 
 @dataclass(slots=True)
 class AppendReply:
-    """The answer to an Append. `success`: the log equals the leader's up to `match`, durably; otherwise the leader may try
-    `match` next. `round`: the newest from the leader of `term`. `digest`: of the state at index `point`; none if that is 0."""
+    """The reply to an Append.
+
+    If `success` is set, the follower's log is durable and matches the leader's up to `match`. Otherwise the leader should retry
+    with the entries after `match`. `round` is the highest round received from the leader of `term`. `digest` is the chain
+    digest of the follower's state at index `point`; there is none if `point` is 0.
+    """
 
     term: int
     success: bool
@@ -108,8 +114,9 @@ class ReadIndexReply:
 
 @dataclass(frozen=True, slots=True)
 class ImageOffer:
-    """The leader's log no longer reaches back to the follower's position: it offers this state. `size` and `checksum` are the
-    file's.
+    """Offers a state image to a follower that needs entries which the leader has already trimmed.
+
+    `size` and `checksum` describe the image file.
     """
 
     term: int
@@ -121,7 +128,10 @@ class ImageOffer:
 
 @dataclass(frozen=True, slots=True)
 class ImagePull:
-    """Request the piece at `offset` of the state image of (`index`, `index_term`). `offset` == size: it is installed."""
+    """Requests the piece at `offset` of the state image for (`index`, `index_term`).
+
+    An `offset` equal to the file's size reports that the image is installed.
+    """
 
     term: int
     index: int
@@ -131,7 +141,7 @@ class ImagePull:
 
 @dataclass(frozen=True, slots=True)
 class ImagePiece:
-    """Bytes of the file. Empty: the sender no longer has that state image; wait for another offer."""
+    """A piece of a state image file. Empty `data` means that the image is gone, and the follower must await a new offer."""
 
     term: int
     index: int
@@ -142,7 +152,7 @@ class ImagePiece:
 
 @dataclass(frozen=True, slots=True)
 class DivergenceNotice:
-    """A majority has another state than the receiver at `index`: the receiver must stop."""
+    """Orders the receiver to stop, because its state at `index` differs from the majority's."""
 
     term: int
     index: int
@@ -159,7 +169,7 @@ class StateReport:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A voter tells another one its `strain` (fitness.py), and times the answer. Its term has no effect."""
+    """Reports a voter's `strain` (fitness.py) to another voter, and measures the round trip. Its term has no effect."""
 
     term: int
     id: int

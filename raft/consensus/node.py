@@ -8,8 +8,9 @@ uses only the clock and the random numbers that it was given, so that a simulato
 A token stands for one request and comes back exactly once, in one of NodeEvents' methods. After `events.halted` nothing is
 answered any more: the owner fails all open requests.
 
-State image files are made and installed elsewhere (ImagePort). The node offers and pulls them. A state image never moves the
-commit index by itself: only a state that a leader vouched for can be installed, and the log then begins after it.
+State image files are created and installed elsewhere (ImagePort); the node only offers and pulls them. The messages of an image
+transfer never move the commit index. Only a state that a leader has offered can be installed, and the log then continues after
+it.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ Ts = TypeVarTuple("Ts")
 
 EAGAIN: Final = 11
 EBUSY: Final = 16
-#: No cluster has that many elections while a node is away: a sender of such a term is broken, and terms would run out.
+#: The largest accepted increase of the term. No cluster holds this many elections while a node is away, so the sender must be
+#: faulty, and adopting its term could exhaust the range of terms.
 TERM_LEAP_MAX: Final = 1 << 32
 
 
@@ -72,7 +74,7 @@ class ImagePort(Protocol):
         """The newest complete state image on this node."""
 
     def want(self) -> None:
-        """Start making a new state image, unless one is being made."""
+        """Start creating a new state image, unless that is already in progress."""
 
     def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
         """Read a piece; b"" when the file is gone."""
@@ -108,15 +110,17 @@ class RaftNode(Resignation):
         self._images = images
         self._reads = Reads()
         self._unconfirmed: _Change | None = None  # the membership change that is not logged yet
-        self._change_token: tuple[int, object] | None = None  # the entry of the current membership change, and its token
-        self._asked: dict[int, _Asked] = {}  # reads for which a leader was asked
-        self._asked_last = rng.getrandbits(48)  # random, so that answers to an earlier process do not match
-        self._transfer_told = False
-        self._transfer_state = 0  # how far the target's state must be
+        self._change_token: tuple[int, object] | None = None  # (index, token) of the uncommitted membership change
+        self._forwarded_reads: dict[int, _ForwardedRead] = {}  # reads that wait for the leader's ReadIndexReply, by ID
+        # IDs start at a random number. Otherwise a late reply to this node's previous process could match a new read, and give
+        # it a stale index.
+        self._last_read_id = rng.getrandbits(48)
+        self._timeout_now_sent = False
+        self._transfer_applied_min = 0  # the index that the transfer's target must have applied
         self._incoming: ImageMeta | None = None
-        self._pulled_at = 0  # offset of the last requested piece
+        self._pull_offset = 0  # offset of the last requested piece
         self._installing = False
-        self._told_settled = True
+        self._membership_was_committed = True
         self._offer_at: dict[str, float] = {}  # earliest time of the next offer: limits retries of a failing state image
         self._settling: tuple[ImageMeta, Membership, bytes] | None = None  # installed, but not yet recorded in the log
         self._applied_index = applied_index
@@ -135,26 +139,26 @@ class RaftNode(Resignation):
 
     def connected(self, name: str) -> None:
         super().connected(name)
-        self._restart(name)
+        self._restart_probing(name)
 
     def disconnected(self, name: str) -> None:
         super().disconnected(name)
-        self._restart(name)
+        self._restart_probing(name)
         if name == self.leader:
-            self._fail_asked()
+            self._fail_forwarded_reads()
 
     def propose(self, payload: bytes, token: object, kind: int = DATA) -> None:
-        """Log `payload`; ends in `committed` with the token, or in `rejected`."""
+        """Append `payload` to the log. The token comes back in the event `committed` or `rejected`."""
         if (refusal := self._refusal()) is not None:
             self.events.rejected(token, refusal)
             return
         try:
             self._tokens[self._append_own(payload, kind)] = token
         except ReplicationError as error:
-            self._not_logged(token, error)
+            self._reject_proposal(token, error)
 
     def change(self, change: Callable[[Membership], Membership], token: object, *, force: bool = False) -> None:
-        """Make one of membership.py's changes; ends in `changed` or `rejected`.
+        """Apply a change function from membership.py. The token comes back in the event `changed` or `rejected`.
 
         Unless it is forced, a change of the voters is logged only when their new majority has answered a new round of
         heartbeats. Older answers do not count: a node may have failed since.
@@ -167,12 +171,12 @@ class RaftNode(Resignation):
             after = change(self.members)
             self._require_caught_up(after)
         except ReplicationError as error:
-            self._not_logged(token, error)
+            self._reject_proposal(token, error)
             return
         if force:
             self._log_change(after, token)
             return
-        round_ = 0  # a change of the learners cannot cost the quorum, so any earlier answer will do
+        round_ = 0  # a change of learners cannot break the quorum, so earlier replies are enough
         if after.voters != self.members.voters:
             self._begin_round()
             self.batching.hurry()  # the new majority may need followers that the present one does not
@@ -187,6 +191,8 @@ class RaftNode(Resignation):
         after, token, round_ = self._unconfirmed
         horizon = self._clock() - self.timing.election_max_s
         alive = {name for name, peer in self.peers.items() if peer.last_contact_at > horizon and self.is_connected(name)}
+        # A membership takes effect as soon as it is logged. If its majority were unreachable, the cluster could commit nothing
+        # more, not even a change that reverts it.
         refusal = self._refusal()
         try:
             members.require_quorum(after, frozenset(alive | {self.name}))
@@ -204,28 +210,32 @@ class RaftNode(Resignation):
         try:
             self._change_token = (self._append_own(members.encode(after), MEMBERSHIP), token)
         except ReplicationError as error:
-            self._not_logged(token, error)
+            self._reject_proposal(token, error)
 
-    def _not_logged(self, token: object, error: ReplicationError) -> None:
+    def _reject_proposal(self, token: object, error: ReplicationError) -> None:
         self.events.rejected(token, error)
         if not isinstance(error, Refused):
             self._stop(error)  # the log has failed
 
     def read(self, token: object) -> None:
-        """Ask when a read may be served; ends in `read_ready` or `rejected`."""
+        """Request a read index for a linearizable read. The token comes back in the event `read_ready` or `rejected`."""
         if self.stopped is not None:
             self.events.rejected(token, self.stopped)
         elif self.role == LEADER:
+            # This node may have been deposed without knowing it, so the read has to wait for a round that starts after now.
             self._reads.waiting.append(token)
         elif self.leader is not None and self.is_connected(self.leader):
-            self._asked_last += 1
-            self._asked[self._asked_last] = _Asked(token, self._clock() + self.timing.read_s, self.leader)
-            self.send(self.leader, ReadIndex(self.term, self._asked_last))
+            self._last_read_id += 1
+            self._forwarded_reads[self._last_read_id] = _ForwardedRead(token, self._clock() + self.timing.read_s, self.leader)
+            self.send(self.leader, ReadIndex(self.term, self._last_read_id))
         else:
             self.events.rejected(token, self.not_leader())
 
     def transfer(self, name: str, token: object) -> None:
-        """Transfer leadership to `name`, "" = the voter with the longest log; ends in `transferred` or `rejected`."""
+        """Transfer leadership to `name`, or to the best voter if it is empty.
+
+        The token comes back in the event `transferred` or `rejected`.
+        """
         if (refusal := self._refusal()) is not None:
             self.events.rejected(token, refusal)
             return
@@ -235,8 +245,8 @@ class RaftNode(Resignation):
             return
         self._transfer_to, self._transfer_token = name, token
         self._transfer_until = self._clock() + self.timing.transfer_s
-        self._transfer_told = False
-        self._transfer_state = self.commit_index - self.flow.transfer_lag
+        self._timeout_now_sent = False
+        self._transfer_applied_min = self.commit_index - self.flow.transfer_lag
         self.batching.hurry()
         self._continue_transfer()
 
@@ -247,15 +257,23 @@ class RaftNode(Resignation):
         self.agreement.record(index, digest)
 
     def trim(self, index: int, free_bytes: float = math.inf) -> None:
-        """Remove the log before `index`, up to which the state is durable, but keep what followers need after an image. For
-        them, the log takes at most as much space as is still free on its disk."""
-        point = min([index, *(self._kept_after(name, peer, index, free_bytes) for name, peer in self.peers.items())])
+        """Trim the log up to `index`, which the state must hold durably.
+
+        Entries that a follower needs after its state image are retained, but only while the log is no larger than `free_bytes`,
+        the free space on its disk.
+        """
+        point = min([index, *(self._trim_limit(name, peer, index, free_bytes) for name, peer in self.peers.items())])
         if point > self.raft_log.base_index:
             self._guard(self.raft_log.trim, min(point, self.handed_index), free_bytes)
 
-    def _kept_after(self, name: str, peer: Progress, index: int, free_bytes: float) -> int:
-        """How far the log may be trimmed for this follower's sake. Gives up on it at the limits."""
-        catch_up, size, image = peer.catch_up, self.raft_log.size_bytes, self._images.newest()
+    def _trim_limit(self, name: str, peer: Progress, index: int, free_bytes: float) -> int:
+        """Return the index up to which this follower allows the log to be trimmed.
+
+        Stops retaining entries for a follower that has stalled, or if the log is too large. It could otherwise fill the disk.
+        """
+        catch_up = peer.catch_up
+        size = self.raft_log.size_bytes
+        image = self._images.newest()
         if catch_up is None:
             return index
         if self._clock() - catch_up.progress_at > self.timing.stalled_s:
@@ -264,28 +282,29 @@ class RaftNode(Resignation):
             log.warning("the log is no longer kept for %s: it has %d MiB, above its limit or the free space", name, size >> 20)
         else:
             return catch_up.index
-        peer.catch_up, peer.given_up = None, peer.match < index
+        peer.catch_up = None
+        peer.given_up = peer.match < index
         return index
 
     def tick(self) -> float:
-        """Do what is due by the clock; returns the seconds until the next call."""
+        """Handle expired timers, and return the seconds until the next tick is due."""
         if self.stopped is not None:
             return 3600.0
         now = self._clock()
         due = now + self.timing.heartbeat_s
 
-        def look() -> None:
+        def check_timers() -> None:
             nonlocal due
-            self._excuse(now)
+            self._extend_timeouts_after_pause(now)
             if self.role == LEADER:
                 self._check_quorum(now)
             due = min(due, self._tick_elections(now))
 
-        self._guard(look)
-        self._expire_asked(now)
+        self._guard(check_timers)
+        self._expire_forwarded_reads(now)
         return max(due - now, 0.0)
 
-    def _excuse(self, now: float) -> None:
+    def _extend_timeouts_after_pause(self, now: float) -> None:
         """Extend the timeouts after a pause of this process or a clock jump, so that waiting messages are read first.
 
         This affects timeouts only: no guarantee depends on how long anything takes.
@@ -293,6 +312,7 @@ class RaftNode(Resignation):
         gap, self._ticked_at = now - self._ticked_at, now
         if 0 <= gap <= 3 * self.timing.heartbeat_s:
             return
+        # The silence was this node's own. Without this, a leader would fail CheckQuorum with unread replies in its sockets.
         for peer in self.peers.values():
             peer.last_contact_at = now
             peer.sent_at = min(peer.sent_at, now)
@@ -305,7 +325,7 @@ class RaftNode(Resignation):
             self._transfer_until = now + self.timing.transfer_s
 
     def flush(self) -> None:
-        """Send, make durable, answer, commit, hand over. Call it after each batch of inputs."""
+        """Send messages, sync the log, reply, commit, and hand over committed entries. Call it after each batch of inputs."""
         self.begin_flush()
         self.end_flush(self.sync() if self.needs_sync else None)
 
@@ -315,7 +335,7 @@ class RaftNode(Resignation):
         self._guard(self._begin_flush)
 
     def flush_in(self) -> float:
-        """After a flush, the seconds until the next one is due even without an input. Infinite if nothing is held back."""
+        """Return the seconds until the next flush is due even without an input, or infinity if nothing is held back."""
         if self.role != LEADER or self.stopped is not None:
             return NEVER
         return max(self.batching.due_at(self.raft_log.last_index) - self._clock(), 0.0)
@@ -333,7 +353,7 @@ class RaftNode(Resignation):
         return None
 
     def end_flush(self, failure: ReplicationError | None) -> None:
-        """Answer, commit and hand over, as the last part of `flush`. `failure` is what `sync` returned."""
+        """Reply, commit and hand over entries, as the last part of `flush`. `failure` is what `sync` returned."""
         self._guard(self._end_flush, failure)
 
     def _begin_flush(self) -> None:
@@ -341,26 +361,31 @@ class RaftNode(Resignation):
             with contextlib.suppress(Refused):
                 self._settle_image()
         if self.role == LEADER:
-            self._count()  # count acknowledgements first, so that this flush announces the new commit index
+            self._count_acks()  # before sending, so that this flush announces the new commit index
+            # Until its no-op is committed, a new leader's commit index may be behind its predecessor's. A read at that index
+            # could miss an acknowledged write (thesis 6.4).
             if self._reads.wants_round and self.commit_index >= self.noop_index:
                 self._begin_round()
             self._send_appends()
 
     def _begin_round(self) -> None:
-        """Start a round of heartbeats, which also serves the waiting reads. An entry of this term must be committed."""
+        """Start a heartbeat round, which also confirms the waiting reads. Requires a committed entry of this term."""
         self.round += 1
         self._reads.begin(self.round, self.commit_index)
 
     def _end_flush(self, failure: ReplicationError | None) -> None:
         self._synced(failure)
+        # Reply only after the sync. Otherwise the leader could commit an entry that this node then loses in a power failure.
         if self._reply is not None or self._replies:
             self._send_replies()
         if self.role == LEADER:
-            self._count()  # now with this node's own log
+            self._count_acks()  # again, because the sync has advanced this node's own durable index
             self._expect_quorum()
             self._settle_change()
-        self._tell_role()  # before entries that were committed in this role
-        self._tell_acquaintances()
+        # Report the role before the entries. The owner must know that it leads when it applies its no-op, or it never starts
+        # serving.
+        self._report_role()
+        self._report_committed_membership()
         if self.handed_index < self.commit_index:
             self._hand_over()
         if self.role == LEADER and self._transfer_to is not None:
@@ -373,18 +398,18 @@ class RaftNode(Resignation):
         while newest_first[-1].index > self.commit_index:
             try:
                 newest_first.append(self.raft_log.membership_at(newest_first[-1].index - 1))
-            except ValueError:  # the one before is no longer known, so it was committed
+            except ValueError:  # the previous membership was trimmed, so this one is committed
                 break
         return members.acquaintances(newest_first)
 
-    def _tell_acquaintances(self) -> None:
-        """Announce the membership again once its change is committed, so that removed nodes are no longer heard."""
+    def _report_committed_membership(self) -> None:
+        """Report the membership again once it is committed, so that the transport disconnects removed nodes."""
         settled = self.members.index <= self.commit_index
-        if settled and not self._told_settled:
+        if settled and not self._membership_was_committed:
             self.events.membership_changed(self.members)
-        self._told_settled = settled
+        self._membership_was_committed = settled
 
-    def _count(self) -> None:
+    def _count_acks(self) -> None:
         self._advance_commit()
         if self._confirmed_round < self.round:
             self._confirm_reads()
@@ -405,7 +430,7 @@ class RaftNode(Resignation):
             self._stop(Diverged(f"what the leader sent cannot follow this node's log: {error}"))
 
     def halt(self, error: ReplicationError) -> None:
-        """Stop for good, on the owner's request. The node sends nothing more, so the others soon elect a leader without it."""
+        """Stop permanently, at the owner's request. The node sends nothing more, so the others soon elect a new leader."""
         if self.stopped is None:
             self._stop(error)
 
@@ -416,12 +441,13 @@ class RaftNode(Resignation):
     # -- leading ---------------------------------------------------------------------------------------------------------------
 
     def _refusal(self) -> ReplicationError | None:
-        """Why this node cannot log anything now, or None."""
+        """Return the error with which a proposal must be rejected now, or None if this node can log it."""
         if self.stopped is not None:
             return self.stopped
         if self.role != LEADER:
             return self.not_leader()
         if self._transfer_to is not None:
+            # New entries could keep the transfer's target from ever catching up (thesis 3.10).
             return NotLeader(None)
         return None
 
@@ -436,30 +462,36 @@ class RaftNode(Resignation):
         for token in self._reads.drop():
             self._reject_read(token)
 
-    def _restart(self, name: str) -> None:
-        """Probe a peer again after its connection was replaced, which loses the messages under way in both directions."""
+    def _restart_probing(self, name: str) -> None:
+        """Probe a peer again after a disconnect or a reconnect, which loses the messages in flight in both directions."""
         peer = self.peers.get(name)
         if peer is not None:
             peer.restart(self.raft_log.last_index)
             peer.sent_at = -NEVER  # send to it at once
             self.batching.hurry()
 
-    def _membership_moved(self) -> None:
-        before = self._told_membership
-        super()._membership_moved()
+    def _refresh_membership(self) -> None:
+        before = self._reported_membership
+        super()._refresh_membership()
+        # Forget the digests of removed or replaced disks, or a new node with the same name could be stopped for their mismatch.
         for old in before.members:
-            now = self.members.get(old.name)
-            if now is None or now.incarnation != old.incarnation:
+            current = self.members.get(old.name)
+            if current is None or current.incarnation != old.incarnation:
                 self.agreement.forget(old.name)
                 self.state_reports.forget(old.name)
 
     def _require_settled(self) -> None:
         """Refuse a change until an entry of this term and the previous change are committed (thesis 4.1 and its erratum)."""
+        # Memberships that are two changes apart can have disjoint majorities, and so two leaders (hazard E1). A deposed leader
+        # may also hold an uncommitted change that this node has never seen. Committing the no-op ensures that it cannot win
+        # with it.
         if self._unconfirmed is not None or self.commit_index < max(self.noop_index, self.members.index):
             raise Refused(EAGAIN, "another change of the membership is not committed yet; try again")
 
     def _require_caught_up(self, after: Membership) -> None:
-        """Refuse to promote a learner that is too far behind."""
+        """Refuse to promote a learner that is too far behind, because commits could stall until it catches up
+        (thesis 4.2.1).
+        """
         for name in after.voters - self.members.voters:
             peer = self.peers.get(name)
             lag = self.raft_log.last_index - (peer.match if peer else 0)
@@ -469,24 +501,29 @@ class RaftNode(Resignation):
                 raise Refused(EBUSY, f"node {name!r} has not installed its state image yet; wait until it has caught up")
 
     def _settle_change(self) -> None:
+        """Report a committed membership change, and step down if it has removed this node."""
         if self._change_token is not None and self.commit_index >= self._change_token[0]:
             token, self._change_token = self._change_token[1], None
             self.events.changed(token, self.members)
+        # A leader that removes itself keeps leading until the change is committed (thesis 4.2.2). It then prompts a successor,
+        # so that the cluster need not wait for an election timeout.
         if self.name not in self.members and self.commit_index >= self.members.index:
-            heir = self._best_voter(self._other_voters())
-            if heir:
-                self.send(heir, TimeoutNow(self.term))
-            self._follow(self.term, None)  # thesis 4.2.2: the leader has removed itself
+            successor = self._best_voter(self._other_voters())
+            if successor:
+                self.send(successor, TimeoutNow(self.term))
+            self._follow(self.term, None)
 
     def _continue_transfer(self) -> None:
-        """Tell the transfer's target to start an election, once it has the whole log and has applied most of it (thesis 3.10).
-        First wait until all proposals of this node are answered, so that no outcome stays unknown."""
-        to = self._transfer_to
-        peer = self.peers.get(to or "")
-        if to is None or peer is None or self._transfer_told or self._tokens or self._change_token is not None:
+        """Send TimeoutNow to the transfer's target, once it has the whole log and has applied most of it (thesis 3.10)."""
+        target = self._transfer_to
+        peer = self.peers.get(target or "")
+        # Wait until all pending proposals are answered. Losing the leadership would fail them with OutcomeUnknown.
+        if target is None or peer is None or self._timeout_now_sent or self._tokens or self._change_token is not None:
             return
-        if peer.match == self.raft_log.last_index and peer.has_applied(self._transfer_state):
-            self._transfer_told = self.send(to, TimeoutNow(self.term))
+        # With an incomplete log, the target could lose the election. With many unapplied entries, it would win but could not
+        # serve.
+        if peer.match == self.raft_log.last_index and peer.has_applied(self._transfer_applied_min):
+            self._timeout_now_sent = self.send(target, TimeoutNow(self.term))
 
     # -- reads -----------------------------------------------------------------------------------------------------------------
 
@@ -495,15 +532,16 @@ class RaftNode(Resignation):
             (self.round if name == self.name else self.peers[name].round if name in self.peers else 0)
             for name in self.members.voters
         )
-        # The rounds are ascending, so this is the highest one that a majority has answered.
-        for done in self._reads.confirmed(rounds[len(rounds) - self.members.quorum]):
-            self._confirmed_round = done.number
+        # The rounds are sorted, so this is the highest one that a majority has answered. That majority was still in this term
+        # after the reads arrived, so no newer leader can have committed a write that they must see.
+        for read_round in self._reads.confirmed(rounds[len(rounds) - self.members.quorum]):
+            self._confirmed_round = read_round.number
             self.batching.quorum_answered()
-            for token in done.tokens:
-                self._serve_read(token, done.index)
+            for token in read_round.tokens:
+                self._serve_read(token, read_round.index)
 
     def _serve_read(self, token: object, index: int) -> None:
-        if not isinstance(token, _Remote):
+        if not isinstance(token, _FollowerRead):
             self.events.read_ready(token, index)
             return
         self.send(token.sender, ReadIndexReply(self.term, token.id, index))
@@ -512,46 +550,51 @@ class RaftNode(Resignation):
             return
         now = self._clock()
         if self.raft_log.base_index < peer.next <= index and peer.may_send(self.flow, now):
-            self._send_entries(token.sender, peer, now)  # they were held back
-        if peer.commit_told < index:
-            self._send_heartbeat(token.sender, peer, now)  # it must learn the commit index before it can serve the read
+            self._send_entries(token.sender, peer, now)  # the read needs entries that batching has held back
+        if peer.commit_sent < index:
+            # The follower cannot serve the read until it learns that the read index is committed.
+            self._send_heartbeat(token.sender, peer, now)
 
     def _reject_read(self, token: object) -> None:
-        if isinstance(token, _Remote):
+        if isinstance(token, _FollowerRead):
             self.send(token.sender, ReadIndexReply(self.term, token.id, 0))
         else:
             self.events.rejected(token, self.not_leader())
 
     def _on_read_index(self, sender: str, message: ReadIndex) -> None:
         if self.role == LEADER:
-            self._reads.waiting.append(_Remote(sender, message.id))
+            self._reads.waiting.append(_FollowerRead(sender, message.id))
         else:
             self.send(sender, ReadIndexReply(self.term, message.id, 0))
 
     def _on_read_index_reply(self, sender: str, message: ReadIndexReply) -> None:
-        asked = self._asked.pop(message.id, None)
-        if asked is None:
+        read = self._forwarded_reads.pop(message.id, None)
+        if read is None:
             return
         if message.index:
-            self.events.read_ready(asked.token, message.index)
+            self.events.read_ready(read.token, message.index)
         else:
-            self.events.rejected(asked.token, self.not_leader())
+            self.events.rejected(read.token, self.not_leader())
 
-    def _fail_asked(self) -> None:
-        asked, self._asked = self._asked, {}
-        for each in asked.values():
-            self.events.rejected(each.token, self.not_leader())
+    def _fail_forwarded_reads(self) -> None:
+        reads, self._forwarded_reads = self._forwarded_reads, {}
+        for read in reads.values():
+            self.events.rejected(read.token, self.not_leader())
 
-    def _expire_asked(self, now: float) -> None:
-        """Ask another leader if the one that was asked has not answered in time or no longer leads."""
-        for number in [n for n, each in self._asked.items() if each.until <= now or self.leader not in (each.leader, None)]:
-            self.events.rejected(self._asked.pop(number).token, self.not_leader())
+    def _expire_forwarded_reads(self, now: float) -> None:
+        """Reject the forwarded reads whose leader has not replied in time or has been replaced, so that callers can retry."""
+        reads = self._forwarded_reads
+        expired = [id_ for id_, read in reads.items() if read.until <= now or self.leader not in (read.leader, None)]
+        for id_ in expired:
+            self.events.rejected(reads.pop(id_).token, self.not_leader())
 
     # -- handing over ----------------------------------------------------------------------------------------------------------
 
     def _hand_over(self) -> None:
-        """Hand over committed entries that are durable here, in order, within the limit for unapplied entries."""
+        """Hand committed, locally durable entries to the state machine, in order and within the limits in Flow."""
         raft_log, flow = self.raft_log, self.flow
+        # The followers can commit an entry before the leader has synced it. If it were applied now, a crash could leave the
+        # state ahead of the log, and the node would refuse to start.
         last = min(self.commit_index, raft_log.durable_index)
         while not self._installing and self.handed_index < last:
             remaining = flow.handed_bytes - self._handed_total
@@ -560,27 +603,29 @@ class RaftNode(Resignation):
                 return
             stop = min(last, self.handed_index + count)
             entries = raft_log.entries(self.handed_index + 1, min(remaining, flow.append_bytes), stop)
-            handed = []
+            batch = []
             for entry in entries:
                 size = record_size(len(entry.payload))
                 self._handed_bytes[entry.index] = size
                 self._handed_total += size
-                handed.append((entry, self._tokens.pop(entry.index, None)))
+                batch.append((entry, self._tokens.pop(entry.index, None)))
             self.handed_index = entries[-1].index
-            self.events.committed(handed)
+            self.events.committed(batch)
 
     def _send_replies(self) -> None:
         replies, self._replies = self._replies, []
         for name, reply in replies:
             self.send(name, reply)
         answer, self._reply = self._reply, None
+        # Drop a reply from an earlier term. It describes a match with the log of a previous leader, not of the current one.
         if answer is not None and self.leader is not None and answer.term == self.term:
             point, digest = self.agreement.newest
             self.send(self.leader, AppendReply(answer.term, answer.success, answer.match, answer.round, point, digest))
 
     # -- agreement -------------------------------------------------------------------------------------------------------------
 
-    def _compare(self, sender: str, message: AppendReply) -> None:
+    def _compare_digests(self, sender: str, message: AppendReply) -> None:
+        # Only committed entries are applied, so a digest beyond this node's commit index cannot be compared yet.
         if not 0 < message.point <= self.commit_index:
             return
         if not self.agreement.report(sender, message.point, message.digest):
@@ -595,6 +640,7 @@ class RaftNode(Resignation):
             self._stop(_state_wrong(verdict.index))
 
     def _on_diverged(self, sender: str, message: DivergenceNotice) -> None:
+        # Stopping is permanent, so accept the verdict only from the current leader.
         if sender == self.leader and message.term == self.term:
             self._stop(_state_wrong(message.index))
 
@@ -620,14 +666,19 @@ class RaftNode(Resignation):
     # -- images: the leader's side ---------------------------------------------------------------------------------------------
 
     def _offer_image(self, name: str, peer: Progress, now: float) -> None:
+        """Offer the newest state image to a follower, or start creating one if there is no usable image."""
         if now < self._offer_at.get(name, now) or now - peer.last_contact_at > self.timing.stalled_s:
             return
         self._offer_at[name] = now + self.timing.heartbeat_s
         newest = self._images.newest()
+        # An image from before the log's base is useless, because the entries that follow it have been trimmed.
         if newest is None or newest.index < self.raft_log.base_index:
             if peer.given_up:
-                log.warning("a state image for %s was in vain, and another one is made; check its disk and its network", name)
+                log.warning(
+                    "a state image for %s became outdated; creating another one. Check that node's disk and network", name
+                )
                 peer.given_up = False
+            # Retain the log from now on, or it could be trimmed past the new image before that is even finished.
             if peer.catch_up is None or not peer.catch_up.is_waiting:
                 peer.catch_up = CatchUp(self.raft_log.base_index, peer.last_contact_at, is_waiting=True)
             self._images.want()
@@ -635,7 +686,7 @@ class RaftNode(Resignation):
         if peer.offered is None or peer.offered[0] != newest.index:
             peer.catch_up = CatchUp(newest.index, now)
         elif now - peer.offered[1] < self.timing.election_min_s:
-            return  # it is pulling: a second offer would start a second stream of pieces
+            return  # the follower is pulling, and a second offer would start a second stream of pieces
         peer.offered = (newest.index, now)
         self.send(name, ImageOffer(self.term, newest.index, newest.term, newest.size, newest.checksum))
 
@@ -649,8 +700,8 @@ class RaftNode(Resignation):
         if newest is None or (newest.index, newest.term) != (message.index, message.index_term):
             self.send(sender, ImagePiece(self.term, message.index, message.index_term, message.offset, b""))
             return
-        # A pull at the end of the file says that the follower has the state at this index. Its earlier digests describe a state
-        # that is gone.
+        # A pull at the end of the file reports that the follower has reached the image's index. Its earlier digests describe
+        # the replaced state, and must not be held against the new one.
         if message.offset >= newest.size:
             self.agreement.forget(sender)
             peer.acknowledged(newest.index)
@@ -658,8 +709,8 @@ class RaftNode(Resignation):
             return
         peer.offered = (newest.index, now)
         data = self._images.read(newest, message.offset, self.flow.image_piece_bytes)
-        sent = message.offset + len(data)
-        peer.catch_up = CatchUp(newest.index, now, is_waiting=sent >= newest.size, sent_bytes=sent)
+        sent_bytes = message.offset + len(data)
+        peer.catch_up = CatchUp(newest.index, now, is_waiting=sent_bytes >= newest.size, sent_bytes=sent_bytes)
         self.send(sender, ImagePiece(self.term, newest.index, newest.term, message.offset, data))
 
     # -- images: the follower's side -------------------------------------------------------------------------------------------
@@ -672,11 +723,13 @@ class RaftNode(Resignation):
         self._note_leader_contact(sender)
         offered = ImageMeta(message.index, message.index_term, message.size, message.checksum)
         if offered.index <= self.commit_index:
-            self._pull(offered, offered.size)  # this node has the whole file
+            # This node already has everything in the image, and installing it could roll the state back. Report it as
+            # installed, so that the leader resumes sending entries.
+            self._pull(offered, offered.size)
             return
         try:
             self._incoming = offered
-            self._take_piece(offered, self._images.receive(offered))
+            self._pull_or_install(offered, self._images.receive(offered))
         except OSError:
             self._incoming = None  # probably no space: the leader will offer again
 
@@ -687,28 +740,31 @@ class RaftNode(Resignation):
         if (message.index, message.index_term) != (incoming.index, incoming.term):
             return
         self._note_leader_contact(sender)
-        if message.offset != self._pulled_at:
+        if message.offset != self._pull_offset:
             return  # a duplicate: requesting the next piece again would double the stream
         if not message.data:
             self._incoming = None
             return
         try:
-            self._take_piece(incoming, self._images.write(incoming, message.offset, message.data))
+            self._pull_or_install(incoming, self._images.write(incoming, message.offset, message.data))
         except OSError:
             self._incoming = None  # probably no space: the leader will offer again
 
-    def _take_piece(self, incoming: ImageMeta, offset: int) -> None:
+    def _pull_or_install(self, incoming: ImageMeta, offset: int) -> None:
         """Request the image's next piece from `offset` on, or install the image if it is complete."""
         if incoming.index <= self.commit_index:
             self._incoming = None
-            self._pull(incoming, incoming.size)  # the log has reached this index meanwhile: the state must not go back
+            # The log has reached the image's index during the transfer, so installing it could roll the state back.
+            self._pull(incoming, incoming.size)
             return
         if offset < incoming.size:
-            self._pulled_at = offset
+            self._pull_offset = offset
             self._pull(incoming, offset)
             return
         if self.handed_index != self._applied_index:
-            return  # committed entries are still being applied; the next offer comes soon
+            # Entries that were handed over are still being applied, and would land on top of the new state. The leader's next
+            # offer retries the installation.
+            return
         self._installing = True
         self._images.install(incoming)
 
@@ -717,30 +773,36 @@ class RaftNode(Resignation):
             self.send(self.leader, ImagePull(self.term, image.index, image.term, offset))
 
     def installed(self, image: ImageMeta, membership: Membership, digest: bytes) -> None:
-        """Continue after a state image that has durably replaced the state. The log follows once the disk has room."""
+        """Called when a state image has durably replaced the state. Resets the log now, or as soon as the disk has space."""
         self._settling = (image, membership, digest)
         self._guard(self._settle_image)
 
     def _settle_image(self) -> None:
-        """Reset the log to the state image. If it is refused, the log is unchanged and nothing is handed over until a
-        later flush succeeds.
+        """Reset the log so that it continues after the installed state image.
+
+        If a full disk refuses this, the log is unchanged, and no entries are handed over until a later flush succeeds.
         """
         if self._settling is None:
             return
         image, membership, digest = self._settling
         if self.raft_log.dirty:
-            self._synced(self.sync())  # entries after the state image stay in the log, and will be acknowledged
+            # Sync first. `reset` keeps the entries after the image only if the log durably matches it, and they are about to be
+            # acknowledged.
+            self._synced(self.sync())
         self.raft_log.reset(image.index, image.term, membership)
         self._settling = None
         if self._reply is not None and self._reply.match > self.raft_log.last_index:
-            self._reply = None  # it acknowledges entries that are gone
+            self._reply = None  # the reply would acknowledge entries that the reset has dropped
+        # The image proves only that its own index is committed. Later entries in this log may be a deposed leader's (hazard
+        # E21).
         self.commit_index = max(self.commit_index, image.index)
         self.handed_index = self._applied_index = image.index
         self._handed_bytes.clear()
         self._handed_total = 0
-        self._membership_moved()
+        self._refresh_membership()
         self._installing, self._incoming = False, None
         self.agreement.restart(image.index, digest)
+        # Acknowledge only now that both state and log are durable, because the leader counts this as a match (hazard E14).
         self._pull(image, image.size)
 
     def install_failed(self) -> None:
@@ -760,7 +822,7 @@ class _Change(NamedTuple):
     round: int
 
 
-class _Asked(NamedTuple):
+class _ForwardedRead(NamedTuple):
     """A read that waits for the leader's answer."""
 
     token: object
@@ -768,7 +830,7 @@ class _Asked(NamedTuple):
     leader: str
 
 
-class _Remote(NamedTuple):
+class _FollowerRead(NamedTuple):
     """A follower's read, as a token on the leader."""
 
     sender: str

@@ -16,10 +16,10 @@ class Notices:
     def __init__(self) -> None:
         self._silent_until: BoundedMap[Hashable, float] = BoundedMap(KEYS_MAX)
 
-    def due(self, *what: Hashable) -> bool:
-        """True if the message may be logged (again). Remembers 256 different messages and forgets the oldest."""
+    def due(self, *key: Hashable) -> bool:
+        """Whether the message with this key may be logged now. Remembers up to 256 keys, and forgets the oldest."""
         now = time.monotonic()
-        if now < self._silent_until.get(what, now):
+        if now < self._silent_until.get(key, now):
             return False
-        self._silent_until.put(what, now + INTERVAL_S)
+        self._silent_until.put(key, now + INTERVAL_S)
         return True

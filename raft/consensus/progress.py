@@ -1,13 +1,15 @@
 """A leader's knowledge of one follower's log, and its flow control. Lives for one leadership.
 
-    probe       where the logs match is unknown: one message at a time
-    replicate   it is known: entries are sent without waiting for answers, up to the limits in Flow
-    state image    the leader's log begins after the follower's end: the follower receives the state
+    probe         the match index is unknown, so one message is sent at a time
+    replicate     the match index is known, so entries are pipelined, up to the limits in Flow
+    state image   the follower needs entries that the leader has trimmed, so it receives the whole state
 
-Rules: `match` only grows (section 5.3: what a follower acknowledged in this term stays there), and `match < next`. A lost
-message shows when a later one does not fit: the follower refuses it and the leader goes back, to `match` at most. After a lost
-connection the leader probes at the end of its own log, not at `match`: it may know nothing yet about a follower in this term,
-and the answer tells it everything. So nothing is sent twice, and a short disconnection does not cause a state image.
+Invariants: `match < next`, and `match` only grows, because a follower keeps what it has acknowledged in this term (section
+5.3).
+
+A lost message is detected when the follower rejects a later one. The leader then backs up, but never below `match`. After a
+reconnect, the leader probes at the end of its own log, because `match` may still be 0 in this term, and the reply reveals the
+follower's position. So nothing is sent twice, and a short disconnection does not cause a state image.
 """
 
 from __future__ import annotations
@@ -21,12 +23,15 @@ NEVER = float("-inf")
 
 
 class Progress:
-    """A follower's progress. `match`: the last entry known to be durable there and equal to ours. `next`: the next to send."""
+    """A follower's replication progress.
+
+    `match` is the last entry known to be durable on the follower and equal to the leader's. `next` is the next entry to send.
+    """
 
     __slots__ = (
         "applied",
         "catch_up",
-        "commit_told",
+        "commit_sent",
         "given_up",
         "held_until",
         "inflight",
@@ -44,24 +49,24 @@ class Progress:
 
     def __init__(self, next_index: int, now: float) -> None:
         self.match = 0
-        self.applied = 0  # how far its state is, as it last reported; 0 = not known
+        self.applied = 0  # the applied index that it last reported; 0 if unknown
         self.next = next_index
         self.probing = True
         self.round = 0  # the newest confirmation round that it answered
         self.round_sent = 0  # the newest confirmation round sent to it
         self.last_contact_at = now
         self.sent_at = NEVER
-        self.commit_told = 0
+        self.commit_sent = 0
         self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of unanswered messages with entries
         self.inflight_bytes = 0
         self.offered: tuple[int, float] | None = None  # the state image offered to it, and when it last requested a piece
         self.catch_up: CatchUp | None = None  # from the start of its state image until it has caught up
-        self.given_up = False  # the log was released before it had caught up
+        self.given_up = False  # the leader stopped retaining the log before the follower had caught up
         self.probed = 0  # the first entry of the unanswered probe, 0 = none was sent
-        self.held_until = NEVER  # send no entries before then: it could not take them (a full disk)
+        self.held_until = NEVER  # no entries are sent before this time, because its disk was full
 
     def has_applied(self, index: int) -> bool:
-        """Whether its state has entry `index`, or nothing is known about its state."""
+        """Whether the follower has applied entry `index`. Also true if its applied index is unknown."""
         return not self.applied or self.applied >= index
 
     def may_send(self, flow: Flow, now: float) -> bool:
@@ -77,14 +82,15 @@ class Progress:
         self.inflight_bytes += size
         self.next = last + 1
 
-    def told(self, now: float, round_: int, commit: int) -> None:
+    def record_message(self, now: float, round_: int, commit: int) -> None:
         """Record that a message with the current round and commit index was sent."""
         self.sent_at = now
         self.round_sent = round_
-        self.commit_told = commit
+        self.commit_sent = commit
 
     def acknowledged(self, match: int) -> None:
         """Record that the logs are equal up to `match`."""
+        # Replies can be late or duplicated. Moving `match` or `next` back would resend entries that are in flight (hazard E3).
         if match > self.match:
             self.match = match
         if self.next <= self.match:
@@ -97,13 +103,15 @@ class Progress:
         if self.offered is not None and match >= self.offered[0]:
             self.offered = None
 
-    def refused(self, hint: int, again_at: float) -> None:
-        """Probe again with the entries after `hint`, because the follower has refused a message. If those are the entries it
-        was just sent, it cannot take them now, and they are sent again at `again_at`."""
+    def refused(self, hint: int, retry_at: float) -> None:
+        """Handle a rejected Append by probing again with the entries after `hint`."""
         probed = self.probed
+        # Back up by at least one entry, whatever the hint says, unless `match` is reached.
         self.restart(min(hint, self.next - 2))
+        # The follower asks for the very entries that it was just sent, so it cannot store them now. Resending them before
+        # `retry_at` would be a busy loop.
         if self.next == probed:
-            self.held_until = again_at
+            self.held_until = retry_at
 
     def restart(self, after: int) -> None:
         """Forget everything in flight, and probe again with the entries after `after`."""

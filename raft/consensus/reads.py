@@ -39,10 +39,10 @@ class Reads:
 
     def confirmed(self, number: int) -> list[ReadRound]:
         """Remove and return the rounds up to `number`, which a majority has answered, oldest first."""
-        done = []
+        rounds = []
         while self._rounds and self._rounds[0].number <= number:
-            done.append(self._rounds.popleft())
-        return done
+            rounds.append(self._rounds.popleft())
+        return rounds
 
     def drop(self) -> list[object]:
         """Remove and return all reads that still wait, when leadership is lost."""

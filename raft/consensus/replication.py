@@ -1,13 +1,13 @@
 """Log replication from the leader to followers, and commitment. Raft sections 5.3 and 5.4, thesis 4 (membership).
 
 Rules:
-- A follower keeps matching entries and truncates only after a real conflict. A conflict at or below its commit index would be
-  another history: the node stops instead.
+- A follower keeps matching entries, and truncates its log only at a real conflict. A conflict at or below its commit index
+  means that the histories have diverged, so the node stops instead.
 - Every answer carries its term and counts for that term only. An acknowledgement says how far the logs are known to be equal
   *and* durable; it is sent after the sync.
 - The leader sends entries before it syncs them, so that its disk and the followers work in parallel. It counts itself only up
   to its own last sync.
-- Counting commits only entries of the leader's own term (figure 8); earlier entries are committed with them.
+- Only entries of the leader's own term are committed by counting replicas (figure 8). Earlier entries are committed with them.
 - The commit index moves only by messages that were checked against the log, never by a state image or from disk.
 - When the leader's own log cannot store entries that it has already sent (a full disk), their indexes must not be used again in
   this term: the leader steps down.
@@ -52,12 +52,12 @@ class Replication(Elections):
         self.batching = Batching(timing, flow)  # leader
         self.noop_index = 0  # leader: the first entry of its term
         self.round = 0  # leader: the newest confirmation round
-        self._confirmed_round = 0  # leader: the newest one that a majority has answered
+        self._confirmed_round = 0  # leader: the newest round that a majority has answered
         self._received_round = (0, 0)  # follower: a term, and the newest round received in it
-        self._learned = 0  # follower: the leader's commit index, as far as it was checked against this log
-        self._tokens: dict[int, object] = {}  # leader: the tokens of waiting entries
+        self._leader_commit = 0  # follower: the leader's commit index, as far as it was checked against this log
+        self._tokens: dict[int, object] = {}  # leader: the tokens of pending proposals, by index
         self._reply: AppendReply | None = None  # follower: sent after the sync
-        self._told_membership = raft_log.membership
+        self._reported_membership = raft_log.membership
         super().__init__(name, raft_log, send, clock, rng, timing, events, applied_index)
 
     # -- leading -------------------------------------------------------------------------------------------------------------
@@ -70,8 +70,12 @@ class Replication(Elections):
         self.leader = self.name
         self.round = self._confirmed_round = 0
         self.batching = Batching(self.timing, self.flow)
+        # Match indexes from an earlier leadership are invalid, because another leader may have truncated the followers' logs
+        # since.
         self.peers = {name: Progress(self.raft_log.last_index + 1, now) for name in self._others}
         self._tokens = {}
+        # Entries of earlier terms are committed only along with one of this term (section 5.4.2). Without the no-op, they and
+        # all reads would have to wait for the next write.
         self.noop_index = self.raft_log.last_index + 1
         self._append_own(b"", NOOP)
 
@@ -83,11 +87,14 @@ class Replication(Elections):
         if kind != DATA:
             self.batching.hurry()
         if kind == MEMBERSHIP:
-            self._membership_moved()
+            # A membership takes effect when it is appended, not when it is committed (thesis 4.1).
+            self._refresh_membership()
         return index
 
     def _leadership_lost(self) -> None:
-        """Answer all waiting requests with an unknown outcome, exactly once: their tokens are forgotten."""
+        """Fail all pending proposals with OutcomeUnknown."""
+        # The next leader may commit these entries or replace them (hazard E13). A token that stayed here could be answered a
+        # second time, with the result of a different entry at the same index.
         tokens, self._tokens = self._tokens, {}
         self.peers = {}
         self.noop_index = 0
@@ -96,12 +103,12 @@ class Replication(Elections):
                 token, OutcomeUnknown("this node no longer leads; the entry may be committed by the next leader")
             )
 
-    def _membership_moved(self) -> None:
+    def _refresh_membership(self) -> None:
         """Update the peers and notify the owner, if the log's membership has changed."""
         membership = self.raft_log.membership
-        if membership == self._told_membership:
+        if membership == self._reported_membership:
             return
-        self._told_membership = membership
+        self._reported_membership = membership
         if self.role == LEADER:
             now = self._clock()
             for name in set(self.peers) - set(self._others):
@@ -113,6 +120,7 @@ class Replication(Elections):
 
     def _check_quorum(self, now: float) -> None:
         """Step down unless a majority has answered within one election timeout (thesis 6.2)."""
+        # A partitioned leader never sees a higher term. Without this check, its clients would wait forever (hazard E18).
         horizon = now - self.timing.election_max_s
         if not self._is_majority({name for name, peer in self.peers.items() if peer.last_contact_at >= horizon} | {self.name}):
             self._follow(self.term, None)
@@ -121,17 +129,19 @@ class Replication(Elections):
 
     def _send_appends(self) -> None:
         """Send to every peer what it needs: entries, a round to confirm, or a heartbeat."""
-        now, last, quiet_s = self._clock(), self.raft_log.last_index, self.timing.heartbeat_s
+        now = self._clock()
+        last = self.raft_log.last_index
+        heartbeat_s = self.timing.heartbeat_s
         batching = self.batching
         if (last > batching.last or self.round > batching.round) and batching.is_due(now):
             batching.close(now, last, self.round, self.commit_index)
-            able = [name for name in self._other_voters() if self.is_connected(name)]
-            batching.choose(able, self.members.quorum - self.is_voter)
+            connected_voters = [name for name in self._other_voters() if self.is_connected(name)]
+            batching.choose(connected_voters, self.members.quorum - self.is_voter)
         for name, peer in self.peers.items():
-            # A follower that the quorum needs is due every new entry. The others are due only the last closed batch, which
-            # saves the leader a message and an answer per entry.
+            # A follower that the quorum needs gets every new entry. The others only have to be up to date with the last closed
+            # batch, which saves the leader a message and a reply per entry.
             index, round_ = (last, self.round) if name in batching.prompt else (batching.last, batching.round)
-            if peer.next > index and peer.round_sent >= round_ and now - peer.sent_at < quiet_s:
+            if peer.next > index and peer.round_sent >= round_ and now - peer.sent_at < heartbeat_s:
                 continue
             if not self.is_connected(name):
                 continue
@@ -142,38 +152,49 @@ class Replication(Elections):
             else:
                 self._offer_image(name, peer, now)
             # Entries carry the round and count as a heartbeat, so this sends only to a peer that got none.
-            if now - peer.sent_at >= quiet_s or peer.round_sent < self.round:
+            if now - peer.sent_at >= heartbeat_s or peer.round_sent < self.round:
                 self._send_heartbeat(name, peer, now)
 
     def _expect_quorum(self) -> None:
-        """Start the clock for what only the prompt followers have. It starts after this node's sync: theirs takes as long."""
+        """Set a deadline for the replies to entries or rounds that only the prompt followers were sent.
+
+        Without it, one slow prompt follower would delay commits and reads. The deadline counts from the end of this node's
+        sync, because the followers' syncs take about as long.
+        """
         batching, last = self.batching, self.raft_log.last_index
         if self.commit_index < last > batching.last or self._confirmed_round < self.round > batching.round:
             batching.expect_quorum(self._clock())
 
     def _send_entries(self, name: str, peer: Progress, now: float) -> bool:
-        prev, commit = peer.next - 1, max(self.batching.commit, peer.commit_told)
+        prev = peer.next - 1
+        # Announce the commit index of the last closed batch, so that the follower applies entries in batches.
+        commit = max(self.batching.commit, peer.commit_sent)
         entries = self.raft_log.entries(peer.next, self.flow.append_bytes)
         message = Append(self.term, prev, self.raft_log.term_at(prev), commit, self.round, entries)
         if not self.send(name, message):
-            return False  # its queue is full: the same entries are sent next time
+            return False  # the message was dropped, so `next` stays, and the same entries are sent next time
         peer.sent(entries[-1].index, sum([record_size(len(entry.payload)) for entry in entries]))
-        peer.told(now, self.round, commit)
+        peer.record_message(now, self.round, commit)
         return True
 
     def _send_heartbeat(self, name: str, peer: Progress, now: float) -> None:
-        """Send a heartbeat. It also reveals lost messages and answers, because it must fit after everything sent."""
+        """Send an Append without entries."""
+        # The heartbeat names the last entry sent. If entries were lost, the follower rejects it, and if only the reply was
+        # lost, the follower acknowledges them again. Otherwise a loss could go unnoticed until the next write.
         prev = peer.next - 1
         if prev < self.raft_log.base_index:
+            # That entry has been trimmed, so its term is unknown. Index 0 matches every log, and the heartbeat still keeps the
+            # follower from starting an election while it waits for its state image.
             prev = 0
         term = self.raft_log.term_at(prev) if prev else 0
         self.send(name, Append(self.term, prev, term, self.commit_index, self.round))
-        peer.told(now, self.round, self.commit_index)
+        peer.record_message(now, self.round, self.commit_index)
 
     # -- a follower's side ---------------------------------------------------------------------------------------------------
 
     def _on_append(self, sender: str, message: Append) -> None:
         if message.term < self.term:
+            # The sender is a deposed leader. The higher term in the reply makes it step down.
             self._replies.append((sender, AppendReply(self.term, False, self.raft_log.last_index, 0)))
             return
         if message.term > self.term:
@@ -183,23 +204,26 @@ class Replication(Elections):
         # message.
         term, newest = self._received_round
         self._received_round = (self.term, max(newest, message.round) if term == self.term else message.round)
-        match = self._take(message)
+        match = self._append_from_leader(message)
         if match is None:
-            self._reply = AppendReply(self.term, False, self._hint(message.prev_index), self._received_round[1])
+            self._reply = AppendReply(self.term, False, self._rejection_hint(message.prev_index), self._received_round[1])
             return
         self._reply = AppendReply(self.term, True, match, self._received_round[1])
-        # Beyond `match` this log may still differ from the leader's. `_synced` moves the commit index, once the entries are
-        # durable.
-        self._learned = max(self._learned, min(message.commit, match))
+        # Cap the commit index at `match`. Beyond it, this log may hold a deposed leader's entries, which must not be applied.
+        # `_synced` advances `commit_index` once the entries are durable.
+        self._leader_commit = max(self._leader_commit, min(message.commit, match))
 
-    def _take(self, message: Append) -> int | None:
-        """Make the log continue like the leader's. Returns the index up to which they are equal now, None if they do not match
-        before `entries`.
+    def _append_from_leader(self, message: Append) -> int | None:
+        """Append the message's entries, replacing any that conflict (section 5.3).
+
+        Returns the index up to which the log now matches the leader's, or None if it does not match at `prev_index`.
         """
         raft_log = self.raft_log
         prev, base = message.prev_index, raft_log.base_index
         entries = message.entries
-        if prev < base:  # everything up to the base is committed, so it is equal on the leader, and durable
+        # The entries up to the base have been trimmed and cannot be compared. They are committed and durable, so the leader
+        # must have the same ones, and they can be skipped.
+        if prev < base:
             if any(entry.index == base and entry.term != raft_log.base_term for entry in entries):
                 self._require_uncommitted(base)
             entries = tuple(entry for entry in entries if entry.index > base)
@@ -209,19 +233,22 @@ class Replication(Elections):
         elif raft_log.term_at(prev) != message.prev_term:
             self._require_uncommitted(prev)
             return None
-        new = self._first_new(entries)
-        if new < len(entries):
-            fresh = entries[new:]
-            if fresh[0].index <= raft_log.last_index:
-                self._cut_conflict(fresh[0])
+        # Skip the entries that are already here, and truncate only at a real conflict. Otherwise a delayed or duplicate message
+        # would remove later entries that this node has acknowledged (hazard E3).
+        first_new = self._first_new(entries)
+        if first_new < len(entries):
+            new_entries = entries[first_new:]
+            if new_entries[0].index <= raft_log.last_index:
+                self._cut_conflict(new_entries[0])
             try:
-                raft_log.append(fresh)
+                raft_log.append(new_entries)
             except Refused:
-                # No space: acknowledge what was here before. The leader's next message will not fit, and it sends the entries
-                # again.
-                return fresh[0].index - 1
-            if raft_log.membership is not self._told_membership:
-                self._membership_moved()
+                # The log cannot accept the entries now, so acknowledge only those before them. The leader's next message will
+                # be rejected, which makes it resend them.
+                return new_entries[0].index - 1
+            if raft_log.membership is not self._reported_membership:
+                self._refresh_membership()
+        # This is not `last_index`: entries beyond the message have not been compared, and the leader must not count them.
         return prev + len(entries)
 
     def _first_new(self, entries: tuple[LogEntry, ...]) -> int:
@@ -236,21 +263,24 @@ class Replication(Elections):
     def _cut_conflict(self, entry: LogEntry) -> None:
         self._require_uncommitted(entry.index)
         self.raft_log.truncate_after(entry.index - 1)
-        self._membership_moved()
+        # The truncated entries may include a membership change, in which case the previous membership applies again.
+        self._refresh_membership()
 
     def _require_uncommitted(self, index: int) -> None:
         """Raise LogCorrupt if the entry at `index`, which differs from the leader's, is committed."""
-        if index <= max(self.commit_index, self._learned):
+        if index <= max(self.commit_index, self._leader_commit):
             raise LogCorrupt(
                 f"the leader of term {self.term} has another entry {index} than this node, which knows that its own is "
                 "committed: one of the two has lost or changed what it acknowledged"
             )
 
-    def _hint(self, prev: int) -> int:
-        """Where the leader should try next: before all entries of the term that does not match (end of section 5.3)."""
+    def _rejection_hint(self, prev: int) -> int:
+        """Return the index after which the leader should retry, given a mismatch at `prev`."""
         raft_log = self.raft_log
         if prev > raft_log.last_index:
             return raft_log.last_index
+        # Skip the whole conflicting term, to avoid one round trip per entry (end of section 5.3). Committed entries always
+        # match, so there is no need to go back beyond them.
         floor = max(raft_log.base_index, self.commit_index)
         if prev <= floor:
             return floor
@@ -263,10 +293,13 @@ class Replication(Elections):
             self._follow(message.term, None)
             return
         peer = self.peers.get(sender)
+        # A reply from an earlier term describes entries that may have been replaced since. Counting it could commit an entry
+        # that the follower does not have (hazard E2).
         if self.role != LEADER or message.term != self.term or peer is None:
             return
         peer.last_contact_at = self._clock()
         peer.applied = message.point
+        # Even a rejection confirms this leader's term. The cap keeps a faulty reply from confirming rounds that have not begun.
         peer.round = max(peer.round, min(message.round, self.round))
         if message.success:
             if message.match > self.raft_log.last_index:
@@ -275,20 +308,23 @@ class Replication(Elections):
             if sender not in self.batching.prompt and sender in self.members.voters:
                 self.batching.overtake(sender, self.peers)
         elif message.match < peer.next - 1:
+            # Only a hint below the current position calls for backing up. Any other rejection is stale.
             peer.refused(message.match, self._clock() + self.timing.heartbeat_s)
         if peer.catch_up is not None:
             peer.catch_up.answered(peer.match, peer.last_contact_at)
             if peer.match >= self.commit_index:
                 log.info("%s has caught up after its state image", sender)
                 peer.catch_up = None
-        self._compare(sender, message)
+        self._compare_digests(sender, message)
 
     def _advance_commit(self) -> None:
-        """Commit what a majority has (sections 5.3, 5.4.2). The leader counts itself only if it votes, up to its last sync."""
+        """Advance the commit index to the last entry that is durable on a majority of the voters (sections 5.3, 5.4.2)."""
         raft_log, committed = self.raft_log, self.commit_index
         if raft_log.last_index == committed:
             return
         members = raft_log.membership
+        # The leader sends entries before it syncs them, so its own copy counts only up to `durable_index`. It does not count at
+        # all if the leader is removing itself (thesis 4.2.2).
         matches = [raft_log.durable_index] if self.name in members.voters else []
         for name, peer in self.peers.items():
             if peer.match > committed and name in members.voters:
@@ -297,7 +333,8 @@ class Replication(Elections):
         if len(matches) < members.quorum:
             return
         index = matches[len(matches) - members.quorum]
-        # Figure 8: a later leader may still overwrite an entry of an earlier term, although a majority has it.
+        # An entry of an earlier term must not be committed by counting replicas: a later leader may still overwrite it, even
+        # though a majority has it (figure 8).
         if index > committed and raft_log.term_at(index) == self.term:
             self.commit_index = index
             self.batching.quorum_answered()
@@ -305,31 +342,36 @@ class Replication(Elections):
     # -- one durable write for all -------------------------------------------------------------------------------------------
 
     def _synced(self, failure: ReplicationError | None) -> None:
-        """Handle the outcome of a sync. A full disk drops the new entries: none of them may have been acknowledged."""
+        """Handle the outcome of a sync. If a full disk has dropped the new entries, none of them must be acknowledged."""
         if isinstance(failure, Refused):
-            self._taken_back(failure)
+            self._retract_unsynced(failure)
         elif failure is not None:
             raise failure
-        self._learned = min(self._learned, self.raft_log.durable_index)
-        if self._learned > self.commit_index and self.role != LEADER:
-            self.commit_index = self._learned
+        # A refused sync shortens the log. The commit index must not point beyond its end, or entries that later take those
+        # indexes would count as committed without a check.
+        self._leader_commit = min(self._leader_commit, self.raft_log.durable_index)
+        if self._leader_commit > self.commit_index and self.role != LEADER:
+            self.commit_index = self._leader_commit
 
-    def _taken_back(self, refusal: Refused) -> None:
-        """Retract what depended on the entries that a full disk has removed from the log since the last sync."""
+    def _retract_unsynced(self, refusal: Refused) -> None:
+        """Retract everything that depended on the unsynced entries, which a full disk has dropped from the log."""
         last = self.raft_log.last_index
-        if self.role == LEADER and not self.peers and self.noop_index <= last and self.members == self._told_membership:
+        if self.role == LEADER and not self.peers and self.noop_index <= last and self.members == self._reported_membership:
             # No other node has seen the entries. So their indexes can be used again, and this node can go on serving reads.
             for index in [index for index in self._tokens if index > last]:
                 self.events.rejected(self._tokens.pop(index), refusal)
-        elif self.role != FOLLOWER or self._asking:
-            # A leader has sent these entries, or a candidate has told voters how long its log is: neither is true any more.
+        elif self.role != FOLLOWER or self._pre_vote_term:
+            # A leader may have sent the dropped entries. If it reused their indexes, two different entries would have the same
+            # index and term. A candidate has advertised a log that it no longer has, so its votes are invalid. Both must step
+            # down.
             self._follow(self.term, None)
+        # Turn an acknowledgement of dropped entries into a rejection, or the leader would count a copy that does not exist.
         if self._reply is not None and self._reply.match > last:
             self._reply = AppendReply(self._reply.term, False, last, self._reply.round)
-        self._membership_moved()
+        self._refresh_membership()
 
     def _offer_image(self, name: str, peer: Progress, now: float) -> None:
         raise NotImplementedError
 
-    def _compare(self, sender: str, message: AppendReply) -> None:
+    def _compare_digests(self, sender: str, message: AppendReply) -> None:
         raise NotImplementedError

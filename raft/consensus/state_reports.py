@@ -1,8 +1,8 @@
 """Compares the digests of the whole state that nodes report at markers, and finds nodes that differ from a majority. Pure.
 
-The chain digest (agreement.py) finds a node that *computed* something else. It cannot see a value that changed by itself on the
-disk. So from time to time every node digests its whole state at a marker in the log and reports the result. Rules:
-- The nodes that have reported at one index are compared; a strict majority of all voters is right.
+The chain digest (agreement.py) detects a node that has *computed* a different result, but not a value that was corrupted on
+disk. So from time to time every node digests its whole state at a marker in the log, and reports the result. Rules:
+- Reports for the same index are compared. A digest is taken as correct if a strict majority of all voters has reported it.
 - Only the newest markers are kept, and only reports of members, so memory is bounded whatever peers send.
 """
 
@@ -37,7 +37,7 @@ class StateReports:
         """The nodes that differ from a majority; empty when no majority agrees."""
         reports = self._marks.get(index, {})
         votes = Counter(digest for name, digest in reports.items() if name in voters)
-        right, count = votes.most_common(1)[0] if votes else (b"", 0)
+        majority_digest, count = votes.most_common(1)[0] if votes else (b"", 0)
         if count * 2 <= len(voters):
             return frozenset()
-        return frozenset(name for name, digest in reports.items() if digest != right)
+        return frozenset(name for name, digest in reports.items() if digest != majority_digest)

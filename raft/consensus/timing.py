@@ -13,21 +13,21 @@ from dataclasses import dataclass
 
 
 def waiting_clock() -> float:
-    """A clock that leaves out this process's CPU time, so that mere load does not look like waiting. It can go back."""
+    """Return monotonic time minus this process's CPU time, so that load is not mistaken for waiting. It can decrease."""
     return time.monotonic() - time.process_time()
 
 
 def steady(clock: Callable[[], float]) -> Callable[[], float]:
-    """The same clock, but it never goes back: if it is set back, it continues from where it was, so no deadline moves away."""
-    last, behind = clock(), 0.0
+    """Wrap a clock so that it never runs backward. Otherwise, setting the clock back would postpone every deadline."""
+    last, offset = clock(), 0.0
 
     def now() -> float:
-        nonlocal last, behind
-        read = clock()
-        if read < last:
-            behind += last - read
-        last = read
-        return read + behind
+        nonlocal last, offset
+        reading = clock()
+        if reading < last:
+            offset += last - reading
+        last = reading
+        return reading + offset
 
     return now
 
@@ -46,7 +46,7 @@ class Timing:
     read_s: float = 2.0
     #: How long entries are held back from followers that the quorum does not need (batching.py).
     batch_s: float = 0.025
-    #: When the quorum has not answered for this long, all followers are asked.
+    #: If the prompt followers have not replied within this time, the batch is sent to all followers.
     late_s: float = 0.004
     #: The log is no longer kept for a follower that makes no progress for this long (catch_up.py).
     stalled_s: float = 60.0
@@ -63,13 +63,14 @@ class Flow:
     append_bytes: int = 1 << 20  # entries per message; a larger entry is sent alone
     inflight_bytes: int = 8 << 20
     inflight_messages: int = 64
-    batch_bytes: int = 2 << 10  # this much is not held back from any follower (batching.py): about 20 lone changes
+    batch_bytes: int = 2 << 10  # a batch closes at this size (batching.py), which is about 20 single changes
     handed_bytes: int = 8 << 20
     handed_entries: int = 4096
     #: A learner may be promoted when it lacks at most this many entries.
     promote_lag: int = 1024
-    #: Leadership is transferred to a node whose state lacks at most this many entries: it serves nobody before it has them.
+    #: The target of a leadership transfer may have at most this many unapplied entries, because it cannot serve until it has
+    #: applied them.
     transfer_lag: int = 16
     image_piece_bytes: int = 1 << 20
-    #: The log grows to at most this size for followers that catch up (catch_up.py), or to that of their state image.
+    #: The most log that is retained for followers that are catching up (catch_up.py), unless their state image is even larger.
     catch_up_bytes: int = 16 << 30

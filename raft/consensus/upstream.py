@@ -1,13 +1,13 @@
 """pysyncobj's SyncObj as a safe base class: readable names for its state, and its unsafe methods replaced or disabled.
 
-pysyncobj 0.3.17 provides the frame of a Raft node: roles, term and vote, commit and apply positions, and the set of connected
+pysyncobj 0.3.17 provides the shell of a Raft node: roles, term and vote, commit and apply positions, and the set of connected
 nodes. Its log is not used. Its message handling, ticks, dumps, command queue and pickles lose or falsely acknowledge
 writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every other path
 into the old code ends in `_shut`. tests/unit/raft/consensus/upstream_methods.py lists every upstream method that is replaced,
 disabled, or used although it is private, with the hash of its source. So an upgrade cannot silently change a part that we rely
 on.
 
-Not here: any decision. This file only knows where upstream keeps its fields.
+This file has no consensus logic. It only knows where upstream keeps its fields.
 """
 
 from __future__ import annotations
@@ -51,18 +51,21 @@ class CallbackTransport(Transport):  # type: ignore[misc]  # pysyncobj is untype
 
 
 def _field(name: str) -> Any:
-    """A field of SyncObj under a readable name. Reading it takes no Python call: some are read ten times for each entry."""
+    """Return a property that aliases a field of SyncObj.
+
+    The getter avoids a Python call, because some fields are read ten times per entry.
+    """
     return property(attrgetter(name), lambda node, value: setattr(node, name, value))
 
 
 class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
-    """SyncObj with our send function, next to our log. One thread; no clock, socket, file or random numbers of its own."""
+    """A SyncObj with our send function and our log. Single-threaded, with no clock, socket, file or RNG of its own."""
 
     def __init__(self, name: str, raft_log: RaftLog, send: Callable[[str, Message], bool], commit_index: int) -> None:
-        """`commit_index`: the last index that the state machine has applied, which is therefore committed."""
-        self.name = name  # first: upstream's constructor reads every attribute, including properties
+        """`commit_index` is the last index that the state machine has applied, which is therefore known to be committed."""
+        self.name = name  # set first, because upstream's constructor reads every attribute, including properties
         self.raft_log = raft_log
-        #: Sends a message; False when it is certainly lost.
+        #: Sends a message, and returns False if it was certainly dropped.
         self.send = send
         #: The leader of this term, as far as this node knows.
         self.leader: str | None = None
@@ -97,7 +100,8 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
 
     def set_term(self, term: int, voted_for: str) -> None:
         """Save the term and the vote durably, as figure 2 requires before a response. Raises Stopped, Refused."""
-        self.raft_log.save_vote(term, voted_for)  # first: memory must not hold what the disk does not
+        # Write to disk first. If that fails, the node must not act on a term or a vote that a restart would forget.
+        self.raft_log.save_vote(term, voted_for)
         self._SyncObj__setCurrentTerm(term, voted_for or None)
 
     def is_connected(self, name: str) -> bool:

@@ -66,8 +66,8 @@ _NAME: Final = re.compile(r"(\d{20})-(\d{20})(?:-[0-9a-f]{64})?(\.image\.new|\.i
 class ImageDamaged(ReplicationError):
     """The file differs from what was written. `offset` is where the damage was found."""
 
-    def __init__(self, path: str, offset: int, what: str) -> None:
-        super().__init__(f"{path}: {what} at byte {offset}")
+    def __init__(self, path: str, offset: int, problem: str) -> None:
+        super().__init__(f"{path}: {problem} at byte {offset}")
         self.path = path
         self.offset = offset
 
@@ -86,7 +86,7 @@ class ImageHeader:
     membership: Membership
     digest: bytes
     creator: str
-    created_ns: int  # Unix time, for people
+    created_ns: int  # Unix time, only for display
 
 
 def file_name(index: int, term: int) -> str:
@@ -94,7 +94,7 @@ def file_name(index: int, term: int) -> str:
 
 
 def sweep(disk: Disk, directory: str, keep: frozenset[str]) -> None:
-    """Remove what crashes left behind, and complete images that are not in `keep` (names). Parts stay: they are resumed."""
+    """Remove unfinished drafts, and complete images whose names are not in `keep`. Partial downloads stay, to be resumed."""
     for name in disk.list(directory):
         match = _NAME.fullmatch(name)
         if match is not None and match[3] != PART_SUFFIX and name not in keep:
@@ -113,7 +113,7 @@ def write(
     leftover = draft
     fd = -1
     try:
-        _remove_if_there(disk, draft)
+        _remove_if_exists(disk, draft)
         fd = disk.open(draft, create=True)
         writer = _Writer(disk, fd)
         writer.put(_encode_header(header))
@@ -131,7 +131,7 @@ def write(
         with suppress(OSError):
             if fd >= 0:
                 disk.close(fd)
-            _remove_if_there(disk, leftover)
+            _remove_if_exists(disk, leftover)
         raise
     return ImageMeta(header.index, header.term, writer.size, checksum)
 
@@ -140,22 +140,22 @@ class _Writer:
     def __init__(self, disk: Disk, fd: int) -> None:
         self._disk = disk
         self._fd = fd
-        self._waiting: list[bytes] = []
-        self._waiting_bytes = 0
+        self._buffered: list[bytes] = []
+        self._buffered_bytes = 0
         self._written = 0
-        self._sum = blake2b(digest_size=CHECKSUM_BYTES)
+        self._hash = blake2b(digest_size=CHECKSUM_BYTES)
         self._chunks = 0
         self._chunk_bytes = 0
 
     @property
     def size(self) -> int:
-        return self._written + self._waiting_bytes
+        return self._written + self._buffered_bytes
 
     def put(self, data: bytes) -> None:
-        self._sum.update(data)
-        self._waiting.append(data)
-        self._waiting_bytes += len(data)
-        if self._waiting_bytes >= _WRITE_BYTES:
+        self._hash.update(data)
+        self._buffered.append(data)
+        self._buffered_bytes += len(data)
+        if self._buffered_bytes >= _WRITE_BYTES:
             self.flush()
 
     def chunk(self, data: bytes) -> None:
@@ -167,25 +167,25 @@ class _Writer:
         self._chunk_bytes += len(data)
 
     def finish(self) -> bytes:
-        """The checksum."""
+        """Write the trailer, and return the file's checksum."""
         self.put(_chunk_head(self.size, b""))
         self.put(_TOTALS.pack(self._chunks, self._chunk_bytes))
-        checksum = self._sum.digest()
+        checksum = self._hash.digest()
         self.put(checksum)
         self.flush()
         return checksum
 
     def flush(self) -> None:
-        data = b"".join(self._waiting)
-        self._waiting.clear()
-        self._waiting_bytes = 0
+        data = b"".join(self._buffered)
+        self._buffered.clear()
+        self._buffered_bytes = 0
         if data:
             self._disk.write_durable(self._fd, data, self._written)
             self._written += len(data)
 
 
 class ImageReader:
-    """Reads a complete file. Raises ImageDamaged, OSError. A context manager; one thread."""
+    """A context manager that reads a complete image file. Not thread-safe. Raises ImageDamaged, OSError."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
@@ -193,9 +193,9 @@ class ImageReader:
         self._fd = disk.open(path)
         try:
             self.size = disk.size(self._fd)
-            self._sum = blake2b(digest_size=CHECKSUM_BYTES)
-            self._at = 0
-            self.checksum = b""  # after `chunks` has ended
+            self._hash = blake2b(digest_size=CHECKSUM_BYTES)
+            self._position = 0
+            self.checksum = b""  # set once `chunks` is exhausted
             self.header = self._read_header()
         except BaseException:
             disk.close(self._fd)
@@ -214,16 +214,17 @@ class ImageReader:
             self._disk.close(fd)
 
     def chunks(self) -> Iterator[bytes]:
-        """The chunks, each verified before it is returned; once. When the iterator ends without an error, the whole file is
-        intact.
+        """Yield the chunks, verifying each one first. Call it only once.
+
+        The file as a whole is known to be intact only when the iterator ends without an error.
         """
         count = total = 0
         while True:
-            offset = self._at
-            where, length, crc = _CHUNK.unpack(self._take(_CHUNK.size))
-            if where != offset or length > CHUNK_MAX:
-                raise ImageDamaged(self._path, offset, "there is no chunk")
-            data = self._take(length)
+            offset = self._position
+            stored_offset, length, crc = _CHUNK.unpack(self._read_exactly(_CHUNK.size))
+            if stored_offset != offset or length > CHUNK_MAX:
+                raise ImageDamaged(self._path, offset, "invalid chunk header")
+            data = self._read_exactly(length)
             if _chunk_crc(offset, data) != crc:
                 raise ImageDamaged(self._path, offset, "the chunk is damaged")
             if not length:
@@ -234,58 +235,58 @@ class ImageReader:
         self._check_trailer(count, total)
 
     def verify(self) -> bytes:
-        """Read everything; the checksum."""
+        """Read and verify the whole file, and return its checksum."""
         for _ in self.chunks():
             pass
         return self.checksum
 
     def _check_trailer(self, count: int, total: int) -> None:
-        offset = self._at
-        if _TOTALS.unpack(self._take(_TOTALS.size)) != (count, total):
+        offset = self._position
+        if _TOTALS.unpack(self._read_exactly(_TOTALS.size)) != (count, total):
             raise ImageDamaged(self._path, offset, "chunks are missing")
-        computed = self._sum.digest()
-        offset = self._at
-        if self._take(CHECKSUM_BYTES) != computed:
-            raise ImageDamaged(self._path, offset, "the checksum of the whole is another one")
-        if self._at != self.size:
-            raise ImageDamaged(self._path, self._at, "there is more than a state image")
+        computed = self._hash.digest()
+        offset = self._position
+        if self._read_exactly(CHECKSUM_BYTES) != computed:
+            raise ImageDamaged(self._path, offset, "file checksum mismatch")
+        if self._position != self.size:
+            raise ImageDamaged(self._path, self._position, "unexpected data after the trailer")
         self.checksum = computed
 
     def _read_header(self) -> ImageHeader:
-        magic, version, length = _PREFIX.unpack(self._take(_PREFIX.size))
+        magic, version, length = _PREFIX.unpack(self._read_exactly(_PREFIX.size))
         if magic != _MAGIC or length > _BODY_MAX:
-            raise ImageDamaged(self._path, 0, "no state image begins")
-        body = self._take(length)
-        offset = self._at
-        if _CRC.unpack(self._take(_CRC.size))[0] != crc32c(body, crc32c(_PREFIX.pack(magic, version, length))):
+            raise ImageDamaged(self._path, 0, "invalid state image header")
+        body = self._read_exactly(length)
+        offset = self._position
+        if _CRC.unpack(self._read_exactly(_CRC.size))[0] != crc32c(body, crc32c(_PREFIX.pack(magic, version, length))):
             raise ImageDamaged(self._path, offset, "the header is damaged")
         if version != _VERSION:
-            raise ImageDamaged(self._path, len(_MAGIC), f"a state image of version {version}, this release reads {_VERSION},")
+            raise ImageDamaged(self._path, len(_MAGIC), f"unsupported version {version} (this release reads {_VERSION})")
         try:
             return _decode_header(body)
         except (ValueError, struct.error) as error:
-            raise ImageDamaged(self._path, _PREFIX.size, f"no header that this release knows ({error})") from error
+            raise ImageDamaged(self._path, _PREFIX.size, f"unrecognized header ({error})") from error
 
-    def _take(self, count: int) -> bytes:
-        data = self._disk.read(self._fd, count, self._at)
+    def _read_exactly(self, count: int) -> bytes:
+        data = self._disk.read(self._fd, count, self._position)
         if len(data) < count:
-            raise ImageDamaged(self._path, self._at + len(data), "the file ends")
-        self._sum.update(data)
-        self._at += count
+            raise ImageDamaged(self._path, self._position + len(data), "unexpected end of file")
+        self._hash.update(data)
+        self._position += count
         return data
 
 
 class IncomingImage:
     """A file that is received in pieces, in order, from its first byte. Durable pieces survive a restart.
 
-    One at a time in a directory: parts of other files are removed. Not thread-safe.
+    A directory holds only one such file at a time: other partial files are removed. Not thread-safe.
     """
 
     def __init__(self, disk: Disk, directory: str, offered: ImageMeta) -> None:
         """Open the partial file of an offered image, and remove others. Raises ValueError for impossible values, OSError."""
         index, term, size, checksum = offered.index, offered.term, offered.size, offered.checksum
         if len(checksum) != CHECKSUM_BYTES or not _SMALLEST <= size <= FILE_MAX or index < 0 or term < 0:
-            raise ValueError(f"no state image has {size} bytes and a checksum of {len(checksum)}")
+            raise ValueError(f"invalid image offer: {size} bytes, with a checksum of {len(checksum)} bytes")
         self._disk = disk
         self._directory = directory
         self._size = size
@@ -298,12 +299,12 @@ class IncomingImage:
             if match is not None and match[3] == PART_SUFFIX and other != name:
                 disk.remove(os.path.join(directory, other))
         self._fd = disk.open(self._path, create=True)
-        #: Only the last write can have been torn by a power loss, and it was no longer than a piece.
+        #: Resume one piece before the end of the file, because a power loss may have torn the last write.
         self._offset = max(0, min(disk.size(self._fd), size) - PIECE_MAX)
 
     @property
     def offset(self) -> int:
-        """Where the next piece begins; the file's size when all is here."""
+        """The offset of the next piece, or the file's size once it is complete."""
         return self._offset
 
     @property
@@ -311,15 +312,15 @@ class IncomingImage:
         return self._offset == self._size
 
     def write(self, offset: int, data: bytes) -> int:
-        """Write the piece durably if it is the next one; returns the offset of the next one.
+        """Write a piece durably if it is the expected one, and return the offset of the next piece.
 
-        Other pieces (old or duplicate answers) are ignored. Raises ValueError for a piece that is too long or goes beyond the
-        file. OSError: the disk is full or broken; earlier pieces stay, and the same one may be tried again.
+        Stale and duplicate pieces are ignored. Raises ValueError if the piece is too long or extends beyond the file. Raises
+        OSError if the disk is full or has failed; earlier pieces are kept, and the write may be retried.
         """
         if self._fd < 0:
-            raise OSError(errno.EBADF, "the state image was completed or given up", self._path)
+            raise OSError(errno.EBADF, "the state image was completed or abandoned", self._path)
         if len(data) > PIECE_MAX or offset + len(data) > self._size:
-            raise ValueError(f"a piece of {len(data)} bytes at {offset} of a state image of {self._size}")
+            raise ValueError(f"invalid piece of {len(data)} bytes at offset {offset} of a state image of {self._size} bytes")
         if data and offset == self._offset:
             self._disk.write_durable(self._fd, data, offset)
             self._offset += len(data)
@@ -328,7 +329,7 @@ class IncomingImage:
     def complete(self) -> str:
         """Verify the complete file, give it its final name and return its path. Runs in a worker thread.
 
-        ImageDamaged: the file was removed, start again. OSError: the file is still here.
+        After ImageDamaged, the file has been removed and the transfer must start over. After OSError, the file is kept.
         """
         if not self.whole:
             raise ValueError(f"{self._offset} of {self._size} bytes are here")
@@ -336,10 +337,10 @@ class IncomingImage:
         try:
             with ImageReader(self._disk, self._path) as reader:
                 if reader.verify() != self._checksum or reader.size != self._size:
-                    raise ImageDamaged(self._path, 0, "a state image, but not the one that was offered, begins")
+                    raise ImageDamaged(self._path, 0, "found an image that is not the one that was offered")
                 header = reader.header
                 if self._target != os.path.join(self._directory, file_name(header.index, header.term)):
-                    raise ImageDamaged(self._path, 0, "a state image of another index begins")
+                    raise ImageDamaged(self._path, 0, "found an image of another index or term")
         except ImageDamaged:
             self.discard()
             raise
@@ -349,9 +350,9 @@ class IncomingImage:
         return self._target
 
     def discard(self) -> None:
-        """Remove the file; also after `complete`. Raises OSError."""
+        """Remove the file, even if `complete` has already renamed it. Raises OSError."""
         self.close()
-        _remove_if_there(self._disk, self._path)
+        _remove_if_exists(self._disk, self._path)
 
     def close(self) -> None:
         """Close the file, if it is still open. Received pieces stay, so that the transfer can resume."""
@@ -373,7 +374,7 @@ def _encode_header(header: ImageHeader) -> bytes:
     body = _FIXED.pack(header.index, header.term, header.membership.index, header.created_ns)
     body += b"".join(_LENGTH.pack(len(field)) + field for field in fields)
     if len(body) > _BODY_MAX or max(map(len, fields[:2])) > _TEXT_MAX or len(header.digest) > _DIGEST_MAX:
-        raise ValueError(f"a header of {len(body)} bytes")
+        raise ValueError(f"a header of {len(body)} bytes, or one of its fields, is too large")
     prefix = _PREFIX.pack(_MAGIC, _VERSION, len(body))
     return prefix + body + _CRC.pack(crc32c(body, crc32c(prefix)))
 
@@ -382,15 +383,15 @@ def _decode_header(body: bytes) -> ImageHeader:
     """Decode an image's header. Raises ValueError, struct.error."""
     index, term, membership_index, created_ns = _FIXED.unpack_from(body)
     fields: list[bytes] = []
-    at = _FIXED.size
+    offset = _FIXED.size
     for _ in range(4):
-        (length,) = _LENGTH.unpack_from(body, at)
-        at += _LENGTH.size + length
-        if at > len(body):
+        (length,) = _LENGTH.unpack_from(body, offset)
+        offset += _LENGTH.size + length
+        if offset > len(body):
             raise ValueError("a field goes beyond the header")
-        fields.append(body[at - length : at])
-    if at != len(body) or membership_index > index:
-        raise ValueError("the header does not add up")
+        fields.append(body[offset - length : offset])
+    if offset != len(body) or membership_index > index:
+        raise ValueError("the header is inconsistent")
     cluster_id, creator, digest, membership = fields
     return ImageHeader(
         cluster_id.decode(),
@@ -403,6 +404,6 @@ def _decode_header(body: bytes) -> ImageHeader:
     )
 
 
-def _remove_if_there(disk: Disk, path: str) -> None:
+def _remove_if_exists(disk: Disk, path: str) -> None:
     if os.path.basename(path) in disk.list(os.path.dirname(path)):
         disk.remove(path)

@@ -2,12 +2,12 @@
 
 One directory, `images`, holds the newest complete state image and at most one that is being received. Rules:
 - State images are made only on demand: trimming the log depends on the durable state, not on a state image.
-- An image is removed when the log no longer continues it.
+- An image is removed once the entries that follow it have been trimmed from the log.
 - Worker threads make and verify files and replace the state. The node calls `newest`, `read`, `receive` and `write`, which do
   one small file operation each.
-- An installation is first recorded in the log (RaftLog.prepare_reset), so that a crash in the middle can be told from
-  damage. After ValueError and OSError from the state machine the old state is in place; any other error stops the node, because
-  it is unknown which state is there.
+- An installation is first recorded in the log (RaftLog.prepare_reset), so that a crash in the middle can be distinguished from
+  damage. If the state machine raises ValueError or OSError, the old state is still in place. Any other error stops the node,
+  because either state may be in place.
 
 Not here: the file's format (image/file.py), when to offer or to take a state image (node.py).
 """
@@ -49,14 +49,14 @@ log = get_logger(__name__)
 
 DIRECTORY: Final = "images"
 SAVE_PREFIX: Final = "save-"  # prefix of the directories for `save`
-RETRY_S: Final = 5.0  # after an image could not be made
+RETRY_S: Final = 5.0  # the delay after a failure to create an image
 
 
 class ImageOwner(Protocol):
-    """What the replicator does for its state images."""
+    """The callbacks that ImageTransfer needs from the replicator."""
 
     async def place(self, index: int) -> tuple[int, Membership]:
-        """The term of an applied entry, and the members in force there."""
+        """Return the term of the applied entry `index`, and the membership in effect at that index."""
 
     async def prepare(self, image: ImageMeta, membership: Membership) -> None:
         """Record durably that the state is about to be replaced. Raises ValueError, ReplicationError."""
@@ -95,8 +95,8 @@ class ImageTransfer:
         self._owner = owner
         self._newest: tuple[ImageMeta, str] | None = None
         self._incoming: tuple[ImageMeta, IncomingImage] | None = None
-        self._wanted = False
-        self._made_bytes = 0  # of the image that is wanted
+        self._creating = False
+        self._created_bytes = 0  # the progress of the image that is being created
         self._checking = False
         self._too_large: ImageMeta | None = None
         self._closing = False
@@ -115,8 +115,8 @@ class ImageTransfer:
         return None if newest is None else newest[0]
 
     def want(self) -> None:
-        if not self._wanted:
-            self._wanted = True
+        if not self._creating:
+            self._creating = True
             self._tasks.start(self._make())
 
     def read(self, image: ImageMeta, offset: int, count: int) -> bytes:
@@ -143,9 +143,12 @@ class ImageTransfer:
             self._drop_incoming()
             self._incoming = (image, IncomingImage(self._disk, self._directory, image))
         offset = self._incoming[1].offset
-        if (needed := 2 * image.size - offset) > free_bytes(self._directory):  # the rest of the file, and the new state
+        # The disk needs space for the rest of the file, and for the state that is built from it.
+        if (needed_bytes := 2 * image.size - offset) > free_bytes(self._directory):
             if image != self._too_large:
-                log.warning("this node cannot catch up: its state image needs %d MiB of free space; add space", needed >> 20)
+                log.warning(
+                    "this node cannot catch up: its state image needs %d MiB of free space; add space", needed_bytes >> 20
+                )
             self._too_large = image
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._directory)
         return offset
@@ -168,13 +171,13 @@ class ImageTransfer:
     # -- for the replicator --------------------------------------------------------------------------------------------------
 
     def progress(self, catch_up: CatchUp | None) -> ImageProgress | None:
-        """How far the image of this follower has come; None if it waits for none."""
+        """Return the progress of a follower's state image, or None if it is not waiting for one."""
         if catch_up is not None and catch_up.sent_bytes and self._newest is not None:
             return ImageProgress(catch_up.sent_bytes, self._newest[0].size)
-        return ImageProgress(self._made_bytes, 0) if catch_up is not None and catch_up.is_waiting else None
+        return ImageProgress(self._created_bytes, 0) if catch_up is not None and catch_up.is_waiting else None
 
     def trimmed(self, base_index: int) -> None:
-        """Drop the newest image if the log, which now begins after `base_index`, no longer continues it."""
+        """Drop the newest image if the log, which now begins after `base_index`, lacks the entries that follow it."""
         if self._newest is not None and self._newest[0].index < base_index:
             self._replace(None)
 
@@ -206,9 +209,9 @@ class ImageTransfer:
         return image, path
 
     def _counted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        self._made_bytes = 0
+        self._created_bytes = 0
         for chunk in chunks:
-            self._made_bytes += len(chunk)
+            self._created_bytes += len(chunk)
             yield chunk
 
     async def _make(self) -> None:
@@ -220,20 +223,22 @@ class ImageTransfer:
             log.warning("no state image for a follower that needs one: %s", error)
             await asyncio.sleep(RETRY_S)
         finally:
-            self._wanted = False
+            self._creating = False
 
     def _replace(self, newest: tuple[ImageMeta, str] | None) -> None:
         old, self._newest = self._newest, newest
         if old is not None and (newest is None or old[1] != newest[1]):
             with contextlib.suppress(OSError):
-                fd = self._disk.open(old[1])  # freeing a large file takes seconds, and happens when it is closed
+                # Freeing a large file takes seconds. Holding it open moves that work from the unlink to the close, which runs
+                # in a thread.
+                fd = self._disk.open(old[1])
                 try:
                     self._disk.remove(old[1])
                 finally:
                     asyncio.get_running_loop().run_in_executor(None, self._disk.close, fd)
 
     async def _check_newest(self, meta: ImageMeta, path: str) -> None:
-        """Verify an image that a follower has fully received, and remove it if it is damaged: it would fail every time."""
+        """Verify an image after it has been sent, and remove it if it is damaged. Otherwise every retry would fail too."""
         try:
             await asyncio.to_thread(_check_file, self._disk, path, meta.checksum)
         except (OSError, ImageDamaged) as error:
@@ -251,6 +256,8 @@ class ImageTransfer:
             with ImageReader(self._disk, path) as reader:
                 header = reader.header
                 self._check(path, image, header)
+                # Record the installation first. Otherwise a crash would leave a state that is ahead of the log, which looks
+                # like lost writes.
                 await owner.prepare(image, header.membership)
                 prepared = True
                 await self._state.install(image.index, header.digest, reader.chunks())
@@ -277,7 +284,7 @@ class ImageTransfer:
 
     def _check(self, path: str, image: ImageMeta, header: ImageHeader) -> None:
         if (header.index, header.term, header.cluster_id) != (image.index, image.term, self._identity.cluster_id):
-            raise ImageDamaged(path, 0, f"a state image of entry {header.index} of cluster {header.cluster_id} begins")
+            raise ImageDamaged(path, 0, f"unexpected image (entry {header.index} of cluster {header.cluster_id})")
 
 
 def free_bytes(directory: str) -> float:
@@ -292,4 +299,4 @@ def _check_file(disk: Disk, path: str, checksum: bytes) -> None:
     """Verify an image file against its checksum, in a worker thread. Raises ImageDamaged, OSError."""
     with ImageReader(disk, path) as reader:
         if reader.verify() != checksum:
-            raise ImageDamaged(path, 0, "another state image begins")
+            raise ImageDamaged(path, 0, "found an image with a different checksum")

@@ -13,6 +13,7 @@ def replace(disk: Disk, directory: str, name: str, data: bytes) -> None:
     """Replace the content; durable on return. After OSError either content may survive."""
     path = os.path.join(directory, name)
     draft = path + DRAFT_SUFFIX
+    # `open` does not truncate, so a longer draft from an earlier crash would leave its end in the new file.
     if name + DRAFT_SUFFIX in disk.list(directory):
         disk.remove(draft)
     fd = disk.open(draft, create=True)
@@ -20,12 +21,14 @@ def replace(disk: Disk, directory: str, name: str, data: bytes) -> None:
         disk.write_durable(fd, data, 0)
     finally:
         disk.close(fd)
+    # The data is durable before the rename, so a crash cannot leave a partial file under the final name. The directory sync
+    # then keeps a power loss from bringing the old file back.
     disk.rename(draft, path)
     disk.sync_directory(directory)
 
 
 def load(disk: Disk, directory: str, name: str, size_max: int) -> bytes | None:
-    """The content, or None when there is no such file; reads at most `size_max` bytes."""
+    """Read up to `size_max` bytes of a file. Returns None if it does not exist."""
     if name not in disk.list(directory):
         return None
     fd = disk.open(os.path.join(directory, name))

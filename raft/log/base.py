@@ -1,14 +1,15 @@
-"""The base file: the membership in force before the log begins, and the state image being installed.
+"""The base file: the membership in effect before the log begins, and the state image that is being installed.
 
-The file `base` is checksummed and replaced atomically. Exactly the directories that were founded as a cluster or prepared to
-join one have it. Rules:
-- `membership` is the one in force at the entry before the log's first, or a newer one: it is saved here before the log loses
-  the entry that sets it.
-- `pending` is written before an image replaces the state, and removed when the log continues after the image. In between,
-  state and log do not match, and only this record shows that this is not damage. `membership` does not change until then: if
-  the state was not replaced, the old one is valid.
+The file `base` is checksummed and replaced atomically. A directory has it if and only if it was founded as a cluster or
+prepared to join one. Rules:
 
-matching.py decides what follows at a start.
+- `membership` is the one in effect just before the log's first entry, or a newer one. It is saved here before the entry that
+  set it is trimmed.
+- `pending` is written before an image replaces the state, and cleared once the log continues after the image. In between, the
+  state and the log do not match, and only this record distinguishes that from damage. `membership` stays unchanged meanwhile,
+  because the old membership still applies if the state was not replaced.
+
+At startup, matching.py decides how to recover from an interrupted installation.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ FILE_NAME = "base"
 
 _SIZE_MAX = 64 << 10
 _MAGIC = b"KEELBAS1"
-# magic with version; index and length of the membership; pending state image (or zeros): index, term, and the same two
+# The fields are: magic with version; index and length of the membership; index and term of the pending state image; index and
+# length of that image's membership. The last four are zero if no image is pending.
 _FIELDS = struct.Struct("<8sQIQQQI")
 _CRC = struct.Struct("<I")
 _NO_MEMBERS = Membership()
@@ -65,11 +67,14 @@ class BaseFile:
         self.value = LogBase()
         if data is not None:
             self.value = _decode(data, os.path.join(directory, FILE_NAME))
-            # As with the hard state, what was read may be only in the page cache, and entries are trimmed because it is here.
+            # The file just read may be only in the page cache. Make it durable before entries are trimmed in reliance on it.
             reserve.settle(FILE_NAME, data)
 
     def save(self, value: LogBase) -> None:
-        """Save the value durably. Refused(ENOSPC): probably unchanged, and the next save decides. Stopped: no more saves."""
+        """Save the value durably.
+
+        After Refused(ENOSPC), the file is probably unchanged, and the save may be retried. After Stopped, all later saves fail.
+        """
         if self._stopped is not None:
             raise Stopped(self._stopped)
         try:
@@ -84,19 +89,21 @@ class BaseFile:
 
 
 def is_of_node(disk: Disk, directory: str) -> bool:
-    """Whether the directory has a base file that is not a single server's. Changes nothing. Raises LogCorrupt, OSError."""
+    """Whether the directory's base file belongs to a cluster node, not a single server. Raises LogCorrupt, OSError."""
     data = load(disk, directory, FILE_NAME, _SIZE_MAX)
     return data is not None and not _decode(data, os.path.join(directory, FILE_NAME)).membership.is_single
 
 
 def _encode(value: LogBase) -> bytes:
     membership = members.encode(value.membership)
-    pending, index, term, its_index, its_membership = value.pending, 0, 0, 0, b""
+    pending = value.pending
+    index = term = pending_set_at = 0
+    pending_membership = b""
     if pending is not None:
-        index, term, its_index = pending.index, pending.term, pending.membership.index
-        its_membership = members.encode(pending.membership)
-    fields = _FIELDS.pack(_MAGIC, value.membership.index, len(membership), index, term, its_index, len(its_membership))
-    body = fields + membership + its_membership
+        index, term, pending_set_at = pending.index, pending.term, pending.membership.index
+        pending_membership = members.encode(pending.membership)
+    fields = _FIELDS.pack(_MAGIC, value.membership.index, len(membership), index, term, pending_set_at, len(pending_membership))
+    body = fields + membership + pending_membership
     if len(body) + _CRC.size > _SIZE_MAX:
         raise ValueError(f"a membership of {len(body)} bytes is too large")
     return body + _CRC.pack(crc32c(body))
@@ -105,12 +112,12 @@ def _encode(value: LogBase) -> bytes:
 def _decode(data: bytes, path: str) -> LogBase:
     body = data[: -_CRC.size]
     if len(body) >= _FIELDS.size and _CRC.unpack(data[-_CRC.size :])[0] == crc32c(body):
-        magic, set_at, length, index, term, its_set_at, its_length = _FIELDS.unpack_from(body)
+        magic, set_at, length, index, term, pending_set_at, pending_length = _FIELDS.unpack_from(body)
         middle = _FIELDS.size + length
-        if magic == _MAGIC and middle + its_length == len(body):
+        if magic == _MAGIC and middle + pending_length == len(body):
             try:
                 membership = members.decode(body[_FIELDS.size : middle], set_at)
-                pending = Installation(index, term, members.decode(body[middle:], its_set_at)) if index else None
+                pending = Installation(index, term, members.decode(body[middle:], pending_set_at)) if index else None
             except ValueError as error:
                 raise LogCorrupt(f"{path}: {error}; {_ADVICE}") from error
             return LogBase(membership, pending)

@@ -17,14 +17,15 @@ from typing import Protocol
 from keelfs.base.directory_syncs import make_directory, sync_directory
 
 _FLAG_UNSUPPORTED = frozenset((errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS))
-#: Linux caches a file in folios as large as the writes that have filled them, and every later write and sync walks a whole
-#: folio. A durable write of 100 bytes took 178 µs of CPU after one write of 4 MiB, and 116 after pieces of this size.
+#: Zeros are written in small pieces. Linux caches a file in folios as large as the writes that filled them, and every later
+#: write and sync walks a whole folio. A durable write of 100 bytes took 178 µs of CPU after one write of 4 MiB, and 116 µs
+#: after pieces of this size.
 _ZEROS = bytes(64 << 10)
 
 
 class Disk(Protocol):
     def make_directory(self, path: str) -> None:
-        """Create the directory (and its parents) unless it is there."""
+        """Create the directory and its parents, unless they exist."""
 
     def list(self, directory: str) -> list[str]:
         """The names in the directory."""
@@ -35,7 +36,7 @@ class Disk(Protocol):
         """
 
     def open(self, path: str, *, create: bool = False) -> int:
-        """A handle for reading and writing."""
+        """Open a file for reading and writing, and return its descriptor."""
 
     def close(self, fd: int) -> None: ...
 
@@ -51,7 +52,7 @@ class Disk(Protocol):
         """Write, and return when the data survives a power loss. After an error any part may have been written."""
 
     def write_zeros(self, fd: int, count: int, offset: int) -> None:
-        """Write zeros as `write_durable` would, for space that small writes will overwrite."""
+        """Durably fill a range with zeros, to prepare it for being overwritten by small writes."""
 
     def rename(self, source: str, target: str) -> None: ...
 
@@ -113,27 +114,27 @@ class RealDisk:
         if len(data) == count or not data:
             return data
         parts = [data]
-        got = len(data)
-        while got < count and (data := os.pread(fd, count - got, offset + got)):
+        read_bytes = len(data)
+        while read_bytes < count and (data := os.pread(fd, count - read_bytes, offset + read_bytes)):
             parts.append(data)
-            got += len(data)
+            read_bytes += len(data)
         return b"".join(parts)
 
     def write_durable(self, fd: int, data: bytes, offset: int) -> None:
-        done = 0
+        written = 0
         if self._dsync:
             try:
-                done = os.pwritev(fd, (data,), offset, self._dsync)
-                while done < len(data):
-                    done += os.pwritev(fd, (memoryview(data)[done:],), offset + done, self._dsync)
+                written = os.pwritev(fd, (data,), offset, self._dsync)
+                while written < len(data):
+                    written += os.pwritev(fd, (memoryview(data)[written:],), offset + written, self._dsync)
             except OSError as error:
                 if error.errno not in _FLAG_UNSUPPORTED:
                     raise
                 self._dsync = 0
             else:
                 return
-        while done < len(data):
-            done += os.pwrite(fd, memoryview(data)[done:], offset + done)
+        while written < len(data):
+            written += os.pwrite(fd, memoryview(data)[written:], offset + written)
         os.fdatasync(fd)
 
     def write_zeros(self, fd: int, count: int, offset: int) -> None:

@@ -35,7 +35,7 @@ _ADVICE = (
 
 class HardState(NamedTuple):
     term: int = 0
-    voted_for: str = ""  # a node id, "" when this node has not voted in this term
+    voted_for: str = ""  # a node's name, or "" if this node has not voted in this term
 
 
 class HardStateFile:
@@ -51,7 +51,8 @@ class HardStateFile:
         if data is None and must_exist:
             raise LogCorrupt(f"{path}: the file is missing; {_ADVICE}")
         self.state = HardState() if data is None else _decode(data, path)
-        # What was read may be only in the page cache: it must be on the disk before a vote relies on it.
+        # The file just read may be only in the page cache. Make it durable, or a power loss could undo a vote that this node
+        # has confirmed in the meantime.
         self._write(self.state, self._reserve.replace if data is None else self._reserve.settle)
 
     def save(self, state: HardState) -> None:

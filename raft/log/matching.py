@@ -25,9 +25,9 @@ _SINGLE_ADVICE = "Restore files that belong together; to go on with the state al
 class FoundFiles:
     directory: str  # for messages
     state_index: int  # the state holds every entry up to here
-    first: int  # of the log; last + 1 when it is empty
+    first: int  # the log's first index; last + 1 if the log is empty
     last: int
-    last_term: int  # of the entry before `first` when it is empty
+    last_term: int  # the last entry's term; if the log is empty, that of the entry before `first`
     hard_state: HardState
     base: LogBase | None
     pending_term: int | None = None  # the log's term at the index of base.pending, None when unknown
@@ -41,47 +41,52 @@ class RepairSteps:
     base: LogBase | None = None  # replace the base file by this
 
 
-def match(found: FoundFiles) -> RepairSteps:
+def match(files: FoundFiles) -> RepairSteps:
     """Plan the repairs that make the log's files agree with each other and with the state. Raises LogCorrupt."""
-    applied = found.state_index
-    reset, base = _reset(found), _base(found)
-    last, last_term = reset or (found.last, found.last_term)
-    is_single = found.base is not None and found.base.membership.is_single
+    applied = files.state_index
+    reset, base = _reset(files), _base(files)
+    last, last_term = reset or (files.last, files.last_term)
+    is_single = files.base is not None and files.base.membership.is_single
     advice = _SINGLE_ADVICE if is_single else _ADVICE
-    if found.first > applied + 1:
+    if files.first > applied + 1:
         raise LogCorrupt(
-            f"{found.directory}: the state holds entries up to {applied}, the log begins with {found.first}: those between are "
+            f"{files.directory}: the state holds entries up to {applied}, the log begins with {files.first}: those between are "
             f"missing. {advice}"
         )
     if last < applied:
         raise LogCorrupt(
-            f"{found.directory}: the state holds entries up to {applied}, the log ends with {last} although it was "
+            f"{files.directory}: the state holds entries up to {applied}, the log ends with {last} although it was "
             f"synced first: the disk lost acknowledged writes, or the log is an old copy. {advice}"
         )
-    if last_term > found.hard_state.term:  # a term is saved before the log gets an entry of it
+    if last_term > files.hard_state.term:  # a term is always saved before any of its entries is appended
         advice = "Delete only the file hard_state, which a single server can rebuild" if is_single else _ADVICE
         raise LogCorrupt(
-            f"{found.directory}: the log has an entry of term {last_term}, but the last term that was saved with a vote is "
-            f"{found.hard_state.term}: that file is an old copy or a new one, and votes may be forgotten. {advice}"
+            f"{files.directory}: the log has an entry of term {last_term}, but the last term that was saved with a vote is "
+            f"{files.hard_state.term}: that file is an old copy or a new one, and votes may be forgotten. {advice}"
         )
     return RepairSteps(reset, base)
 
 
-def _reset(found: FoundFiles) -> tuple[int, int] | None:
-    base = found.base
+def _reset(files: FoundFiles) -> tuple[int, int] | None:
+    """Return the (index, term) to which the log must be reset, or None if it needs no reset."""
+    base = files.base
     if base is None:
         return None
-    if base.membership.is_single and found.last == 0 and found.state_index:
-        return found.state_index, found.hard_state.term  # a damaged log was moved away, and no other node could replace it
+    if base.membership.is_single and files.last == 0 and files.state_index:
+        # The operator has moved a damaged log away. A single server has no peer to recover from, so it continues from its
+        # state.
+        return files.state_index, files.hard_state.term
     pending = base.pending
-    if pending is None or pending.index != found.state_index or pending.term == found.pending_term:
-        return None  # not installed, or the log agrees with the state image, so its later entries stay valid
+    if pending is None or pending.index != files.state_index or pending.term == files.pending_term:
+        # Either the image was not installed, or the log already matches it, in which case the later entries stay valid.
+        return None
+    # The node crashed after the image had replaced the state, but before the log was reset.
     return pending.index, pending.term
 
 
-def _base(found: FoundFiles) -> LogBase | None:
-    """The base file without the pending installation, which is complete or never happened."""
-    base = found.base
+def _base(files: FoundFiles) -> LogBase | None:
+    """Return the base file's new content, with the pending installation completed or dropped. None if none is pending."""
+    base = files.base
     if base is None or base.pending is None:
         return None
-    return LogBase(base.pending.membership if base.pending.index == found.state_index else base.membership)
+    return LogBase(base.pending.membership if base.pending.index == files.state_index else base.membership)

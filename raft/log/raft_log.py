@@ -1,11 +1,11 @@
 """The durable data of a cluster node: log, term and vote, membership.
 
 Built on the write-ahead log (wal.py), the hard state (hard_state.py) and the base file (base.py). Used by one thread. Rules:
-- The node tells others only what a power loss cannot undo: `save_vote` is durable on return, entries are durable after `sync`.
+- The node reports only what a power loss cannot undo: `save_vote` is durable on return, entries are durable after `sync`.
   An entry is accepted only when its term is saved, so the log never has a newer term than the hard state.
 - The term never decreases, and a vote within a term never changes.
 - The newest membership in the log is in force, committed or not (Raft thesis, section 4.1); truncating the log restores the
-  previous one. Before the log loses the entry that set a membership, the base file has it.
+  previous one. A membership is saved in the base file before the entry that set it is trimmed.
 - No commit index is ever stored: a node learns it from a leader, or by leading (hazard E9).
 - Entries that the state holds durably may be trimmed, but the last `retain_bytes` stay, so that a follower that was away for a
   while needs no state image.
@@ -38,7 +38,8 @@ from keelfs.raft.log.wal import Wal, WalOptions
 from keelfs.raft.membership import Membership
 
 WAL_NAME = "wal"
-#: Even a full disk retains this much: some follower is always a little behind, and there is no room for a state image.
+#: Even a full disk retains this much log, because some follower is always a little behind, and there would be no space to
+#: create a state image for it.
 _RETAIN_BYTES_MIN = 1 << 20
 
 log = get_logger(__name__)
@@ -55,8 +56,8 @@ class RaftLog:
     """A node's log. Invariant: base_index <= durable_index <= last_index.
 
     base_index      the entry before the first. It is committed, and the state holds it durably. It only grows
-    durable_index   the last entry that survives a power loss. It falls only by `truncate_after` and `reset`
-    last_index      the last appended entry. A full disk takes it back to durable_index
+    durable_index   the last entry that survives a power loss. It decreases only through `truncate_after` and `reset`
+    last_index      the last appended entry. A full disk rolls it back to durable_index
 
     The terms of the entries never decrease, and none exceeds `term`.
     """
@@ -73,10 +74,11 @@ class RaftLog:
         self._tail: Tail
         self._terms: TermIndex
         self._last = 0
-        # By index, never empty: first the one in force at the base (or a newer one from the base file), then those of the log.
+        # Sorted by index, and never empty. The first is the membership in effect at the base, or a newer one from the base
+        # file. The others come from log entries.
         self._memberships: list[Membership] = []
 
-    # -- life ----------------------------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------------
 
     @classmethod
     def open(
@@ -111,6 +113,8 @@ class RaftLog:
             raise LogCorrupt(f"{path}: identity.json is not that of node {identity.node_id}; it changed during the start")
         reserve = Reserve(disk, path)
         self._base = BaseFile(disk, path, reserve)
+        # The base file is created after the hard state. So if it exists, a missing hard state was lost, and starting with an
+        # empty one could make this node vote twice (hazard E8).
         self._hard_state = HardStateFile(disk, path, must_exist=self._base.exists, reserve=reserve)
         self._wal = wal = Wal.open(
             os.path.join(path, WAL_NAME), self._options.wal, disk=disk, owner=identity.owner, housekeeper=housekeeper
@@ -121,15 +125,16 @@ class RaftLog:
             self._last = wal.last_index
             self._tail = Tail(self._options.tail_bytes, self._last + 1)
             self._memberships = self._read_memberships()
-            self._check()
+            self._assert_invariants()
         except BaseException:
             wal.close()
             raise
 
     def _repair(self, state_index: int) -> None:
-        wal, base = self._wal, self._base.value if self._base.exists else None
+        wal = self._wal
+        base = self._base.value if self._base.exists else None
         pending = base.pending if base else None
-        known = pending is not None and wal.first_index - 1 <= pending.index <= wal.last_index
+        is_in_log = pending is not None and wal.first_index - 1 <= pending.index <= wal.last_index
         repair = match(
             FoundFiles(
                 self._directory,
@@ -139,9 +144,10 @@ class RaftLog:
                 self._terms.last,
                 self._hard_state.state,
                 base,
-                self._terms.at(pending.index) if pending and known else None,
+                self._terms.at(pending.index) if pending and is_in_log else None,
             )
         )
+        # Reset the log before clearing the pending installation, so that the repair can be repeated after another crash.
         if repair.reset:
             wal.reset(*repair.reset)
             self._terms.reset(*repair.reset)
@@ -150,15 +156,15 @@ class RaftLog:
 
     def _read_memberships(self) -> list[Membership]:
         wal, stored = self._wal, self._base.value.membership
-        found = [stored]
+        memberships = [stored]
         for index in wal.memberships_found:
             if max(stored.index, self.base_index) < index <= wal.last_index:
                 (entry,) = wal.read(index, index)
                 try:
-                    found.append(members.decode(entry.payload, index))
+                    memberships.append(members.decode(entry.payload, index))
                 except ValueError as error:
                     raise LogCorrupt(f"{self._directory}: the members in entry {index} cannot be read: {error}") from error
-        return found
+        return memberships
 
     def close(self) -> None:
         """Release files and locks. Unsynced entries are lost. Idempotent."""
@@ -180,12 +186,12 @@ class RaftLog:
 
     def save_vote(self, term: int, voted_for: str) -> None:
         """Save the term and the vote durably. Raises Stopped; ValueError for a lower term or a second vote."""
-        now = self._hard_state.state
-        if term < now.term or (term == now.term and now.voted_for not in ("", voted_for)):
-            raise ValueError(f"term {term} with a vote for {voted_for!r} would take back {now}")
+        current = self._hard_state.state
+        if term < current.term or (term == current.term and current.voted_for not in ("", voted_for)):
+            raise ValueError(f"term {term} with a vote for {voted_for!r} would take back {current}")
         if self._lock_fd < 0:
             raise Stopped("the log is closed")
-        if (term, voted_for) != now:
+        if (term, voted_for) != current:
             self._hard_state.save(HardState(term, voted_for))
 
     # -- the log -------------------------------------------------------------------------------------------------------------
@@ -211,7 +217,7 @@ class RaftLog:
 
     @property
     def unsynced_bytes(self) -> int:
-        """What the next `sync` writes."""
+        """The number of bytes that the next `sync` will write."""
         return self._wal.unsynced_bytes
 
     @property
@@ -230,12 +236,15 @@ class RaftLog:
     def append(self, entries: Sequence[LogEntry]) -> None:
         """Append entries that continue the log, all or none; `sync` makes them durable. Raises Refused, Stopped.
 
-        ValueError: they do not continue the log, their term was not saved, or a membership among them is invalid.
+        Raises ValueError if they do not continue the log, if their term has not been saved, or if one is an invalid membership.
         """
-        highest, term, changes = self.term, self._terms.last, []
+        # Validate all entries first, so that an error leaves the log and its in-memory indexes unchanged.
+        saved_term = self.term
+        term = self._terms.last
+        changes = []
         for entry in entries:
-            if not term <= entry.term <= highest:
-                raise ValueError(f"entry {entry.index} of term {entry.term} after one of term {term}, in term {highest}")
+            if not term <= entry.term <= saved_term:
+                raise ValueError(f"entry {entry.index} of term {entry.term} after one of term {term}, in term {saved_term}")
             term = entry.term
             if entry.kind == MEMBERSHIP:
                 changes.append(members.decode(entry.payload, entry.index))
@@ -247,12 +256,16 @@ class RaftLog:
         self._last = self._wal.last_index
 
     def sync(self) -> None:
-        """Make all appended entries durable. Refused(ENOSPC): the unsynced entries are gone, and `last_index` is
-        `durable_index` again. Stopped: the outcome is unknown, and the log must be opened again."""
+        """Make all appended entries durable.
+
+        After Refused(ENOSPC), the unsynced entries are gone, and `last_index` equals `durable_index` again. After Stopped, the
+        outcome is unknown, and the log must be reopened.
+        """
         try:
             self._wal.sync()
         except Refused:
-            self._cut(self._wal.last_index)
+            # The WAL has dropped the entries. Drop them from memory too, or they could still be sent or applied.
+            self._truncate_in_memory(self._wal.last_index)
             raise
 
     def term_at(self, index: int) -> int:
@@ -264,14 +277,16 @@ class RaftLog:
         return self._terms.at(index)
 
     def term_start(self, index: int) -> int:
-        """The first entry of the term that entry `index` has, searched back to the base. Raises ValueError."""
+        """Return the first index with the same term as entry `index`, but no lower than the base. Raises ValueError."""
         self.term_at(index)
         return max(self._terms.start(index), self.base_index)
 
     def entries(self, first: int, bytes_max: int, last: int | None = None) -> tuple[LogEntry, ...]:
-        """Entries `first`..`last` (or to the end): as many as take `bytes_max` in a log, but at least one. Empty if there is
-        none yet. Recent entries come from memory; reading others may raise LogCorrupt, OSError. ValueError: no longer in the
-        log."""
+        """Return the entries from `first` to `last`, inclusive, or to the end of the log.
+
+        Returns as many as fit in `bytes_max` of log records, but at least one, unless the range is empty. Recent entries come
+        from memory. Reading older ones may raise LogCorrupt or OSError. Raises ValueError if `first` has been trimmed.
+        """
         last = self._last if last is None else min(last, self._last)
         if first <= self.base_index:
             raise ValueError(f"entry {first} is not in the log, which begins with {self.first_index}")
@@ -282,13 +297,16 @@ class RaftLog:
         return tuple(self._wal.read(first, last, bytes_max))
 
     def truncate_after(self, index: int) -> None:
-        """Remove all entries after `index`, which conflict with the leader's; durable on return. Raises Refused, Stopped (all
-        or nothing), and ValueError for entries that are certainly committed: the base, and the membership in the base file."""
+        """Atomically and durably remove all entries after `index`, because they conflict with the leader's.
+
+        Raises Refused, Stopped. Raises ValueError if this would remove the base or the membership in the base file, both of
+        which are known to be committed.
+        """
         if not max(self.base_index, self._memberships[0].index) <= index <= self._last:
             raise ValueError(f"cannot cut after {index}: the log has {self.first_index} to {self._last}")
         if index < self._last:
             self._wal.truncate_suffix(index)
-            self._cut(index)
+            self._truncate_in_memory(index)
 
     def trim(self, index: int, free_bytes: float = math.inf) -> None:
         """Remove entries older than the retained tail. The state durably holds everything up to `index`, which is committed.
@@ -299,6 +317,8 @@ class RaftLog:
         point = self._wal.trim_point(min(index, self.durable_index), retain_bytes)
         if point <= self.base_index:
             return
+        # Save the membership before trimming the entry that set it. Otherwise the node would restart with an outdated set of
+        # voters.
         membership = self.membership_at(point) if self._memberships[0].index <= point else self._memberships[0]
         if membership != self._base.value.membership:
             try:
@@ -310,7 +330,7 @@ class RaftLog:
         self._terms.trim(point)
         while len(self._memberships) > 1 and self._memberships[1].index <= point:
             del self._memberships[0]
-        self._check()
+        self._assert_invariants()
 
     # -- members, images --------------------------------------------------------------------------------------------------
 
@@ -327,8 +347,11 @@ class RaftLog:
         raise ValueError(f"the members at entry {index} are no longer known, those at {self._memberships[0].index} are")
 
     def prepare_reset(self, index: int, term: int, membership: Membership) -> None:
-        """Record that a state image taken at this index is about to replace the state. Must return before StateMachine.install
-        begins, so that a crash at any moment can be told from damage. Durable on return. Raises Refused, Stopped."""
+        """Durably record that a state image taken at `index` is about to replace the state.
+
+        This must return before StateMachine.install begins, so that a crash at any moment can be distinguished from damage.
+        Raises Refused, Stopped.
+        """
         if not (index >= 1 and term <= self.term and membership.index <= index):
             raise ValueError(f"a state image at {index} of term {term} with members of {membership.index}, in term {self.term}")
         if index < max(self.base_index, self._memberships[0].index):
@@ -344,7 +367,7 @@ class RaftLog:
         """Make the log continue after a state image that has replaced the state. Durable on return.
 
         If the log has the image's last entry, the entries after it stay (Raft, section 7): they may have been acknowledged.
-        Raises Refused (call again: until then the log is unchanged, while the state is new) and Stopped.
+        Raises Refused (the log then still precedes the new state, so the call must be repeated) and Stopped.
         """
         if self._base.value.pending != Installation(index, term, membership):
             self.prepare_reset(index, term, membership)
@@ -354,20 +377,21 @@ class RaftLog:
             self._terms.reset(index, term)
             self._tail.clear(index + 1)
             self._last = index
-        later = [each for each in self._memberships if each.index > index] if agrees else []
+        later = [logged for logged in self._memberships if logged.index > index] if agrees else []
+        # Clear the pending installation last. After an earlier crash, recovery needs it to complete the reset.
         self._base.save(LogBase(membership))
         self._memberships = [membership, *later]
-        self._check()
+        self._assert_invariants()
 
-    def _cut(self, index: int) -> None:
+    def _truncate_in_memory(self, index: int) -> None:
         self._tail.truncate(index)
         self._terms.truncate(index)
         while self._memberships[-1].index > index and len(self._memberships) > 1:
             del self._memberships[-1]
         self._last = index
-        self._check()
+        self._assert_invariants()
 
-    def _check(self) -> None:
+    def _assert_invariants(self) -> None:
         """Assert the invariants, after every step that removes entries. `append` checks its arguments instead."""
         assert self.base_index <= self.durable_index <= self._last == self._wal.last_index
         assert self._tail.first <= self._last + 1, "the tail has no gap before the next entry"

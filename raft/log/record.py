@@ -1,4 +1,4 @@
-"""The byte format of a log record, without I/O. docs/internals/wal.md draws it.
+"""The byte format of a log record, without I/O. docs/internals/wal.md shows the layout.
 
 A record is a 32-byte header, the payload, and zeros up to a multiple of 8. Rules:
 - `tag` belongs to the segment (segment.py derives it from the segment's unique fields). It opens every record and seeds its
@@ -7,7 +7,7 @@ A record is a 32-byte header, the payload, and zeros up to a multiple of 8. Rule
 - `position` counts from the last index that was durable when the record was written (1 = the next one after it). It shows which
   earlier records had been synced, so recovery can tell a torn batch (pages of one unfinished write land in any order) from
   damage to acknowledged entries.
-- `kind` tells the state machine's entries from the cluster's own. An unknown kind is damage.
+- `kind` distinguishes the state machine's entries from the cluster's own. An unknown kind is damage.
 """
 
 from __future__ import annotations
@@ -84,67 +84,70 @@ def encode_batch(tag: int, entries: Sequence[LogEntry], durable: int) -> tuple[b
     """Encode entries that are written together after `durable`; returns the bytes and the offset of each record."""
     parts: list[bytes] = []
     offsets: list[int] = []
-    at = 0
+    offset = 0
     for index, term, payload, kind in entries:
         length = len(payload)
         padding = _PADDING[-length & 7]
         body = _BODY.pack(length, kind << _KIND_SHIFT | (index - durable), index, term)
         parts += (_PREFIX.pack(tag, crc32c(payload, crc32c(body, tag))), body, payload, padding)
-        offsets.append(at)
-        at += HEADER_SIZE + length + len(padding)
+        offsets.append(offset)
+        offset += HEADER_SIZE + length + len(padding)
     return b"".join(parts), offsets
 
 
-def header_at(buffer: bytes, at: int, tag: int) -> RecordHeader | None:
-    """The header at offset `at`, or None if there cannot be one."""
-    if len(buffer) - at < HEADER_SIZE:
+def header_at(buffer: bytes, offset: int, tag: int) -> RecordHeader | None:
+    """Parse the record header at `offset`. Returns None if the bytes there are not a well-formed header."""
+    if len(buffer) - offset < HEADER_SIZE:
         return None
-    found, crc, length, word, index, term = _HEADER.unpack_from(buffer, at)
+    stored_tag, crc, length, word, index, term = _HEADER.unpack_from(buffer, offset)
     position, kind = word & POSITION_MAX, word >> _KIND_SHIFT
-    if found != tag or length > PAYLOAD_MAX or kind not in KINDS or not 0 < position <= index:
+    if stored_tag != tag or length > PAYLOAD_MAX or kind not in KINDS or not 0 < position <= index:
         return None
     return RecordHeader(crc, length, position, index, term, kind)
 
 
-def payload_at(buffer: bytes, at: int, tag: int, header: RecordHeader) -> bytes | None:
-    """The payload of the record at `at`, None when the record is incomplete or damaged."""
-    start = at + HEADER_SIZE
+def payload_at(buffer: bytes, offset: int, tag: int, header: RecordHeader) -> bytes | None:
+    """Return the payload of the record at `offset`, or None if the record is incomplete or damaged."""
+    start = offset + HEADER_SIZE
     stop = start + header.length
-    end = at + header.size
-    if len(buffer) < end or crc32c(buffer[at + _PREFIX.size : stop], tag) != header.crc:
+    end = offset + header.size
+    if len(buffer) < end or crc32c(buffer[offset + _PREFIX.size : stop], tag) != header.crc:
         return None
     return buffer[start:stop] if buffer[stop:end] == _PADDING[end - stop] else None
 
 
 def run_of_records(buffer: bytes, tag: int, index: int, count_max: int, term: int) -> RecordRun:
-    """The intact records from the start of the buffer. The first must have this index and follow an entry of this term.
+    """Parse the intact records at the start of `buffer`. The first must have `index`, and follows an entry of `term`.
 
-    Makes the same checks as `header_at` and `payload_at` in one loop, because a node reads its whole log when it starts.
+    The checks of `header_at` and `payload_at` are inlined for speed, because a node reads its whole log at startup.
     """
     offsets: list[int] = []
     terms: list[tuple[int, int]] = []
     memberships: list[int] = []
-    at, expected, size, last = 0, index, len(buffer), (0, 0, 0, 0, 0)
-    while at + HEADER_SIZE <= size and len(offsets) < count_max:
-        found, crc, length, word, number, its_term = _HEADER.unpack_from(buffer, at)
-        stop = at + HEADER_SIZE + length
+    offset = 0
+    expected = index
+    size = len(buffer)
+    last = (0, 0, 0, 0, 0)
+    while offset + HEADER_SIZE <= size and len(offsets) < count_max:
+        stored_tag, crc, length, word, record_index, record_term = _HEADER.unpack_from(buffer, offset)
+        stop = offset + HEADER_SIZE + length
         end = stop + (-length & 7)
-        if found != tag or number != expected or end > size or length > PAYLOAD_MAX:
+        if stored_tag != tag or record_index != expected or end > size or length > PAYLOAD_MAX:
             break
-        if not 0 < word & POSITION_MAX <= number or (kind := word >> _KIND_SHIFT) not in KINDS:
+        if not 0 < word & POSITION_MAX <= record_index or (kind := word >> _KIND_SHIFT) not in KINDS:
             break
-        if crc32c(buffer[at + 8 : stop], tag) != crc or buffer[stop:end] != _PADDING[end - stop]:
+        if crc32c(buffer[offset + 8 : stop], tag) != crc or buffer[stop:end] != _PADDING[end - stop]:
             break
-        if its_term != term:
-            term = its_term
-            terms.append((number, term))
+        if record_term != term:
+            term = record_term
+            terms.append((record_index, term))
         if kind == MEMBERSHIP:
-            memberships.append(number)
-        last = (crc, length, word & POSITION_MAX, number, kind)
-        offsets.append(at)
-        at = end
+            memberships.append(record_index)
+        last = (crc, length, word & POSITION_MAX, record_index, kind)
+        offsets.append(offset)
+        offset = end
         expected += 1
-    crc, length, position, number, kind = last
+    crc, length, position, record_index, kind = last
     return RecordRun(
-        offsets, at, RecordHeader(crc, length, position, number, term, kind) if offsets else None, terms, memberships
+        offsets, offset, RecordHeader(crc, length, position, record_index, term, kind) if offsets else None, terms, memberships
     )

@@ -6,8 +6,8 @@ Recovery repairs what a power loss or a kill can leave behind; anything else is 
 - An incomplete record was acknowledged if something written later shows that it was durable (a later segment, or a record's
   `position`). Then the log is corrupt.
 - Segments that a newer one replaces, and spare files, are leftovers.
-- What was read may be only in the page cache (a process killed inside a write, a failed sync). So the last write is written
-  once more before anything builds on it.
+- Data that recovery reads may be only in the page cache, if the process was killed during a write or a sync failed. So the last
+  write is repeated before anything relies on it.
 """
 
 from __future__ import annotations
@@ -39,25 +39,25 @@ def recover(disk: Disk, directory: str, owner: bytes) -> Recovered:
     """Open and verify the log. Raises LogCorrupt and OSError, and then leaves no file open."""
     names = disk.list(directory)
     spares = sorted(name for name in names if name.endswith(SPARE_SUFFIX) and name.removesuffix(SPARE_SUFFIX).isdecimal())
-    found: list[Segment] = []
+    segments: list[Segment] = []
     try:
         for name in names:
             if name.endswith(SEGMENT_SUFFIX):
-                found.append(_open(disk, os.path.join(directory, name), owner))  # noqa: PERF401 (closed below after an error)
-        found.sort(key=lambda segment: segment.header.sequence)
-        live = _live(found)
+                segments.append(_open(disk, os.path.join(directory, name), owner))  # noqa: PERF401 (closed below after an error)
+        segments.sort(key=lambda segment: segment.header.sequence)
+        live = _live(segments)
         for segment, successor in pairwise(live):
             _recover_sealed(disk, segment, successor)
         if live:
             _recover_last(disk, live[-1])
     except BaseException:
-        for segment in found:
+        for segment in segments:
             segment.close(disk)
         raise
-    leftovers = [segment for segment in found if segment not in live]
+    leftovers = [segment for segment in segments if segment not in live]
     for segment in leftovers:
         segment.close(disk)
-    sequence_last = found[-1].header.sequence if found else 0
+    sequence_last = segments[-1].header.sequence if segments else 0
     return Recovered(live, [os.path.basename(segment.path) for segment in leftovers], spares, sequence_last)
 
 
@@ -76,7 +76,7 @@ def _open(disk: Disk, path: str, owner: bytes) -> Segment:
 
 
 def _live(by_sequence: list[Segment]) -> list[Segment]:
-    """The segments that no later one replaces; their bases strictly increase."""
+    """Return the segments that no later segment replaces. Their bases strictly increase."""
     live: list[Segment] = []
     for segment in by_sequence:
         while live and (segment.header.start or live[-1].header.base >= segment.header.base):
@@ -98,24 +98,31 @@ def _recover_sealed(disk: Disk, segment: Segment, successor: Segment) -> None:
             f"{segment.path}: offset {segment.end}: the log ends before index {missing} and goes on with {stop} in "
             f"{successor.path}: a segment is missing or damaged; {_ADVICE}"
         )
-    raise LogCorrupt(_damage(segment, f"{successor.path} begins with {stop}"))
+    raise LogCorrupt(_damage_message(segment, f"{successor.path} begins with {stop}"))
 
 
 def _recover_last(disk: Disk, segment: Segment) -> None:
+    """Find the end of the last segment, and erase the remains of a torn write. Raises LogCorrupt for any other damage."""
     last = segment.scan(disk, None)
     erase_to = segment.end
+    # The pages of one write reach the disk in any order, so a torn batch can leave intact records after a gap. But if such a
+    # record was written when the missing entry was already durable, truncating here would lose acknowledged entries.
     for offset, header in segment.records_after(disk, segment.end):
         if header.durable > segment.index_last:
-            raise LogCorrupt(_damage(segment, f"entry {header.index} at offset {offset} was written after it was durable"))
+            raise LogCorrupt(
+                _damage_message(segment, f"entry {header.index} at offset {offset} was written after it was durable")
+            )
         erase_to = max(erase_to, offset + header.size)
+    # Erase those records. Otherwise new entries could fill the gap, and the next recovery would accept the stale records as
+    # their successors.
     if erase_to > segment.end:
         disk.write_durable(segment.fd, bytes(erase_to - segment.end), segment.end)
     if last is not None:
-        _settle(disk, segment, last)
+        _rewrite_last_batch(disk, segment, last)
 
 
-def _settle(disk: Disk, segment: Segment, last: RecordHeader) -> None:
-    """Write the last batch once more: reading it does not prove that it is on the disk."""
+def _rewrite_last_batch(disk: Disk, segment: Segment, last: RecordHeader) -> None:
+    """Write the last batch again, because being able to read it does not prove that it is on the disk."""
     start = segment.offsets[max(last.durable + 1 - segment.header.base, 0)]
     data = disk.read(segment.fd, segment.end - start, start)
     if len(data) != segment.end - start:
@@ -123,7 +130,7 @@ def _settle(disk: Disk, segment: Segment, last: RecordHeader) -> None:
     disk.write_durable(segment.fd, data, start)
 
 
-def _damage(segment: Segment, evidence: str) -> str:
+def _damage_message(segment: Segment, evidence: str) -> str:
     index = segment.index_last + 1
     return (
         f"{segment.path}: offset {segment.end}: the record of entry {index} is damaged although it was acknowledged "

@@ -1,8 +1,8 @@
 """Reserved disk space in a node's directory, so that a vote can be saved on a full disk.
 
 Replacing a small file means writing a new one beside it, which needs free space. But a cluster whose disks are full must still
-be able to elect a leader, or no client can delete anything. So a file without meaning holds a few blocks. When a replacement
-finds no space, the reserve is released for it, and allocated again with the space of the replaced file.
+be able to elect a leader, or no client can delete anything. So a placeholder file occupies a few blocks. When a replacement
+runs out of space, the placeholder is deleted, and afterwards recreated in the space that the replaced file has freed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from keelfs.raft.log.disk import Disk
 
 FILE_NAME = "reserve"
 BLOCK = 4096
-SIZE = 4 * BLOCK  # one block is lost to every file that is first created on a full disk
+SIZE = 4 * BLOCK  # each file that is first created on a full disk uses up one block
 NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 log = get_logger(__name__)
@@ -30,7 +30,7 @@ class Reserve:
         self._disk = disk
         self._directory = directory
         self._path = os.path.join(directory, FILE_NAME)
-        self._held = False  # completely allocated
+        self._is_allocated = False  # whether the reserve has its full size
         self._fill()
 
     def replace(self, name: str, data: bytes) -> None:
@@ -40,15 +40,15 @@ class Reserve:
         except OSError as error:
             if error.errno not in NO_SPACE or FILE_NAME not in self._disk.list(self._directory):
                 raise
-            self._held = False
+            self._is_allocated = False
             self._disk.remove(self._path)
             self._disk.sync_directory(self._directory)
             replace(self._disk, self._directory, name, data)
-        if not self._held:
+        if not self._is_allocated:
             self._fill()
 
     def settle(self, name: str, data: bytes) -> None:
-        """Make this content of the file durable. It was read from the file, and may be only in the page cache.
+        """Make a file durable. `data` is its content, which was just read and may be only in the page cache.
 
         The bytes were durable before the file got its name, so on a full disk it is enough to sync the name.
         """
@@ -63,9 +63,9 @@ class Reserve:
         try:
             fd = self._disk.open(self._path, create=True)
             try:
-                for at in range(self._disk.size(fd) // BLOCK * BLOCK, SIZE, BLOCK):
-                    self._disk.write_durable(fd, bytes(BLOCK), at)
-                self._held = True
+                for offset in range(self._disk.size(fd) // BLOCK * BLOCK, SIZE, BLOCK):
+                    self._disk.write_durable(fd, bytes(BLOCK), offset)
+                self._is_allocated = True
             finally:
                 self._disk.close(fd)
         except OSError as error:

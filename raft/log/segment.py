@@ -43,7 +43,7 @@ _NO_LIMIT = 1 << 62
 class SegmentHeader:
     owner: bytes  # the node whose log this is
     sequence: int
-    base: int  # index of the first record, written or not
+    base: int  # the index of the first record, even if the segment is still empty
     term_before: int  # term of the entry before `base`
     start: bool  # the log begins here; earlier segments are void
 
@@ -103,50 +103,52 @@ class Segment:
         return self.header.base + len(self.offsets) - 1
 
     def scan(self, disk: Disk, stop: int | None) -> RecordHeader | None:
-        """Find the records up to the first invalid one, or up to index `stop`. Returns the last record's header."""
-        expected, at, last = self.header.base, FIRST_RECORD, None
+        """Index the records, up to the first invalid one or to index `stop`, exclusive. Returns the last record's header."""
+        expected, position, last = self.header.base, FIRST_RECORD, None
         while stop is None or expected < stop:
             count_max = _NO_LIMIT if stop is None else stop - expected
-            window = disk.read(self.fd, _WINDOW, at)
+            window = disk.read(self.fd, _WINDOW, position)
             run = run_of_records(window, self.tag, expected, count_max, self.term_last)
             if run.last is None:
+                # A record that is larger than the window looks incomplete. Read it whole before concluding that the log ends
+                # here.
                 header = header_at(window, 0, self.tag)
                 if header is None or header.size <= len(window):
                     break
-                window = disk.read(self.fd, header.size, at)
+                window = disk.read(self.fd, header.size, position)
                 run = run_of_records(window, self.tag, expected, 1, self.term_last)
                 if run.last is None:
                     break
-            self.offsets.extend([at + offset for offset in run.offsets])
+            self.offsets.extend([position + offset for offset in run.offsets])
             self.terms_found += run.terms
             self.memberships_found += run.memberships
             last, self.term_last = run.last, run.last.term
-            at += run.end
+            position += run.end
             expected += len(run.offsets)
-        self.end = at
+        self.end = position
         return last
 
     def records_after(self, disk: Disk, start: int) -> Iterator[tuple[int, RecordHeader]]:
-        """Intact records of this segment at any offset from `start` on, in file order."""
+        """Yield (offset, header) for every intact record from offset `start` on, even after a gap, in file order."""
         needle = self.tag.to_bytes(4, "little")
         for window_at in range(start, self.size, _WINDOW):
             window = disk.read(self.fd, _WINDOW + len(needle) - 1, window_at)
-            found = window.find(needle)
-            while found >= 0:
-                at = window_at + found
-                if at % ALIGNMENT == 0 and (header := self._whole_record(disk, at)) is not None:
-                    yield at, header
-                found = window.find(needle, found + 1)
+            hit = window.find(needle)
+            while hit >= 0:
+                offset = window_at + hit
+                if offset % ALIGNMENT == 0 and (header := self._whole_record(disk, offset)) is not None:
+                    yield offset, header
+                hit = window.find(needle, hit + 1)
 
-    def _whole_record(self, disk: Disk, at: int) -> RecordHeader | None:
-        head = disk.read(self.fd, ALIGNMENT * 4, at)
+    def _whole_record(self, disk: Disk, offset: int) -> RecordHeader | None:
+        head = disk.read(self.fd, ALIGNMENT * 4, offset)
         header = header_at(head, 0, self.tag)
-        if header is None or at + header.size > self.size:
+        if header is None or offset + header.size > self.size:
             return None
-        return None if payload_at(disk.read(self.fd, header.size, at), 0, self.tag, header) is None else header
+        return None if payload_at(disk.read(self.fd, header.size, offset), 0, self.tag, header) is None else header
 
     def read(self, disk: Disk, first: int, last: int, bytes_max: int, least: int = 1) -> list[LogEntry]:
-        """Entries `first`..`last` of this segment, as many as fit in `bytes_max` but at least `least`."""
+        """Read the entries from `first` to `last`, inclusive: as many as fit in `bytes_max`, but no fewer than `least`."""
         base = self.header.base
         low, high = first - base, last - base + 1
         start = self.offsets[low]
@@ -159,12 +161,14 @@ class Segment:
     def _offset(self, number: int) -> int:
         return self.offsets[number] if number < len(self.offsets) else self.end
 
-    def _entry(self, data: bytes, at: int, index: int) -> LogEntry:
-        header = header_at(data, at, self.tag)
-        payload = None if header is None or header.index != index else payload_at(data, at, self.tag, header)
+    def _entry(self, data: bytes, offset: int, index: int) -> LogEntry:
+        header = header_at(data, offset, self.tag)
+        payload = None if header is None or header.index != index else payload_at(data, offset, self.tag, header)
         if header is None or payload is None:
-            where = self.offsets[index - self.header.base]
-            raise LogCorrupt(f"{self.path}: offset {where}: entry {index} no longer matches its checksum; the disk is failing")
+            file_offset = self.offsets[index - self.header.base]
+            raise LogCorrupt(
+                f"{self.path}: offset {file_offset}: entry {index} no longer matches its checksum; the disk is failing"
+            )
         return LogEntry(index, header.term, payload, header.kind)
 
     def cut(self, index: int, term: int) -> None:

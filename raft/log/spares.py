@@ -1,9 +1,10 @@
 """Prepares the file of the next segment in advance, and disposes of old segments.
 
-Overwriting allocated, written space is the fastest durable write. A trimmed segment of the right size becomes the spare as it
-is. If there is none when a quarter of the current segment is used, a new file is allocated and filled with zeros in small
-steps. The rest of the current segment and the spare are also the reserve for a full disk: they take the entries that must still
-be logged. Without room for a whole segment, the log goes on in small ones, because only then can it trim the large one.
+The fastest durable write is one that overwrites previously written space. So a trimmed segment of the right size is recycled as
+the spare. If there is no spare when a quarter of the current segment is used, a new file is allocated and filled with zeros in
+small steps. The rest of the current segment and the spare also serve as a reserve for the entries that must still be logged on
+a full disk. If a whole segment does not fit, the log continues in small segments, because the large one can be trimmed only
+once it has a successor.
 
 All of it runs on one housekeeping thread. A failure here loses nothing: the log then makes its next segment itself, or refuses
 entries. Only `take` and the properties are called from other threads.
@@ -44,10 +45,10 @@ class DiskRoom(Protocol):
     """Shares the disk between the log and its other users. Called from any thread."""
 
     def can_spare(self, size: int) -> bool:
-        """Whether the log may take so many bytes before it needs them. Raises OSError."""
+        """Whether the log may preallocate `size` bytes. Raises OSError."""
 
     def release_for_log(self, size: int) -> None:
-        """Try to free so many bytes."""
+        """Try to free `size` bytes for the log."""
 
 
 class HousekeepingThread:
@@ -55,15 +56,15 @@ class HousekeepingThread:
         self._executor = ThreadPoolExecutor(1, "wal-housekeeper")
 
     def submit(self, job: Job) -> None:
-        self._executor.submit(job).add_done_callback(_look)
+        self._executor.submit(job).add_done_callback(_log_failure)
 
     def close(self) -> None:
         self._executor.shutdown()
 
 
-def _look(done: Future[None]) -> None:
+def _log_failure(future: Future[None]) -> None:
     """Log an unexpected exception of a job. The log continues without spares, only slower."""
-    if not done.cancelled() and (error := done.exception()) is not None:
+    if not future.cancelled() and (error := future.exception()) is not None:
         log.error("log segments are no longer prepared in advance, because of a bug", exc_info=error)
 
 
@@ -75,9 +76,15 @@ class Spare(NamedTuple):
 
 class SparePool:
     def __init__(
-        self, disk: Disk, directory: str, segment_bytes: int, housekeeper: Housekeeper, found: list[str], room: DiskRoom | None
+        self,
+        disk: Disk,
+        directory: str,
+        segment_bytes: int,
+        housekeeper: Housekeeper,
+        spare_names: list[str],
+        room: DiskRoom | None,
     ) -> None:
-        """Reuse one of the spare files that an earlier process has left (`found`), and remove the others. Raises OSError."""
+        """Reuse one of the spare files that an earlier process has left, and remove the others. Raises OSError."""
         self._disk = disk
         self._directory = directory
         self._segment_bytes = segment_bytes
@@ -86,32 +93,32 @@ class SparePool:
         self._lock = threading.Lock()  # held for one step of disk work at a time, so `take` waits for at most one
         self._spare: Spare | None = None
         self._zeroed_to = 0
-        self._made = max((int(name.removesuffix(SPARE_SUFFIX)) for name in found), default=0)
+        self._last_number = max((int(name.removesuffix(SPARE_SUFFIX)) for name in spare_names), default=0)
         self._closing = False
-        self._stuck = False
-        self._short = False
-        for name in found:
+        self._removal_failed = False
+        self._out_of_space = False
+        for name in spare_names:
             self._adopt(os.path.join(directory, name))
 
     @property
     def short(self) -> bool:
-        """Whether the last attempt to make a spare found no room."""
-        return self._short and self._spare is None
+        """Whether the last attempt to create a spare ran out of space."""
+        return self._out_of_space and self._spare is None
 
     def prepare(self) -> None:
-        """Make sure that there will soon be a spare whose space has been written."""
+        """Create a spare and fill it with zeros in the background, unless one is ready."""
         self._housekeeper.submit(self._prepare)
 
     def retire(self, path: str, fd: int, size: int) -> None:
-        """Take a segment that is no longer part of the log: keep it as the spare or remove it."""
+        """Recycle or remove a segment that is no longer part of the log, in the background."""
         self._housekeeper.submit(lambda: self._retire(Spare(path, fd, size)))
 
     def discard(self, name: str) -> None:
-        """Remove a leftover file, soon."""
+        """Remove a leftover file in the background."""
         self._housekeeper.submit(lambda: self._discard(os.path.join(self._directory, name)))
 
     def take(self, size_min: int) -> Spare:
-        """A file of at least `size_min` bytes for the next segment; makes one when there is none. Raises OSError."""
+        """Return a file of at least `size_min` bytes for the next segment, creating one if necessary. Raises OSError."""
         with self._lock:
             spare = self._spare
             if spare is not None and spare.size >= size_min:
@@ -139,7 +146,7 @@ class SparePool:
             self._disk.remove(spare.path)
 
     def close(self) -> None:
-        """Finish the disposals and abandon the preparations. The spare stays on disk for the next start."""
+        """Finish pending removals, and stop preparing spares. An existing spare stays on disk for the next start."""
         self._closing = True
         self._housekeeper.close()
         if self._spare is not None:
@@ -162,8 +169,8 @@ class SparePool:
         self._disk.remove(path)
 
     def _next_path(self) -> str:
-        self._made += 1
-        return os.path.join(self._directory, f"{self._made:010d}{SPARE_SUFFIX}")
+        self._last_number += 1
+        return os.path.join(self._directory, f"{self._last_number:010d}{SPARE_SUFFIX}")
 
     def _create_large(self, size: int) -> Spare:
         if self._room is not None and not self._room.can_spare(size):
@@ -187,19 +194,22 @@ class SparePool:
             if self._spare is None and not self._closing:
                 try:
                     self._spare, self._zeroed_to = self._create_large(self._segment_bytes), 0
-                    self._short = False
+                    self._out_of_space = False
                 except OSError as error:
-                    if not self._short:
+                    if not self._out_of_space:
                         log.warning("no space set aside for the next log segment: %s", error)
-                    self._short = True
-            wanted = self._spare
-        while self._warm_step(wanted):
+                    self._out_of_space = True
+            target = self._spare
+        while self._zero_step(target):
             pass
 
-    def _warm_step(self, wanted: Spare | None) -> bool:
+    def _zero_step(self, target: Spare | None) -> bool:
+        """Fill the next part of `target` with zeros. Returns False when it is finished, has been taken, or cannot
+        be written.
+        """
         with self._lock:
             spare = self._spare
-            if spare is None or spare is not wanted or self._closing or self._zeroed_to >= spare.size:
+            if spare is None or spare is not target or self._closing or self._zeroed_to >= spare.size:
                 return False
             count = min(_ZERO_STEP, spare.size - self._zeroed_to)
             try:
@@ -211,18 +221,21 @@ class SparePool:
             return True
 
     def _retire(self, old: Spare) -> None:
-        """Remove segments one at a time, oldest first, and stop at a failure: so the remaining names never form a log with a
-        hole.
+        """Recycle a segment as the spare, or remove it.
+
+        Segments are retired one at a time, oldest first, and none is touched after a failure. Otherwise the remaining files
+        could form a log with a gap.
         """
         with self._lock:
-            recycle = self._spare is None and old.size == self._segment_bytes and not self._closing and not self._stuck
+            recycle = self._spare is None and old.size == self._segment_bytes and not self._closing and not self._removal_failed
             path = self._next_path() if recycle else None
             try:
-                if self._stuck:
+                if self._removal_failed:
                     pass
                 elif path is not None:
                     self._disk.rename(old.path, path)
-                    # The file may get new content only after its old name is durably gone.
+                    # The rename must be durable before the file is reused. Otherwise a crash could leave a new header under the
+                    # old name, which recovery treats as corruption.
                     self._disk.sync_directory(self._directory)
                     self._spare, self._zeroed_to = Spare(path, old.fd, old.size), old.size
                     return
@@ -230,17 +243,18 @@ class SparePool:
                     self._disk.remove(old.path)
                     self._disk.sync_directory(self._directory)
             except OSError as error:
-                self._stuck = True
+                self._removal_failed = True
                 log.warning("a trimmed log segment could not be removed; trimming goes on after a restart: %s", error)
             self._disk.close(old.fd)
 
     def _discard(self, path: str) -> None:
-        if self._stuck:
+        if self._removal_failed:
             return
         try:
             self._disk.remove(path)
             self._disk.sync_directory(self._directory)
         except OSError as error:
-            # A replaced segment must not outlive the one that replaces it.
-            self._stuck = True
+            # Stop all further removals. If this file outlived the segment that replaces it, recovery would take it for part of
+            # the log.
+            self._removal_failed = True
             log.warning("a leftover log segment could not be removed; trimming goes on after a restart: %s", error)

@@ -1,7 +1,7 @@
 """Decides where a sync runs: on the event loop or in a separate thread.
 
-On the loop it saves two thread switches, a large part of a sync's cost on a fast disk, but it blocks everything else. So it is
-right while syncs are short, and wrong as soon as the disk is slow.
+Syncing on the loop saves two thread switches, which are a large part of the cost on a fast disk, but it blocks everything else.
+So it pays off only while syncs are short.
 
 Pure decisions: the caller measures and reports. No clock, no I/O here.
 """
@@ -13,23 +13,23 @@ from typing import Final, Protocol
 _ENTER_S: Final = 0.0007
 _LEAVE_S: Final = 0.001
 _IDLE_S: Final = 0.005
-_WEIGHT: Final = 0.1  # of the last sync in the average
+_WEIGHT: Final = 0.1  # the weight of the latest sync in the moving average
 _INLINE_BYTES_MAX: Final = 256 << 10
 
 
 class SyncPolicy(Protocol):
     def inline(self, batch_bytes: int, *, idle: bool = False) -> bool:
-        """Whether the next sync, of this many bytes, should run on the loop. `idle`: the loop expects no other work."""
+        """Whether the next sync, of `batch_bytes`, should run on the loop. `idle` means that the loop expects no other work."""
 
     def observe(self, seconds: float) -> None:
         """Record the duration of a sync, wherever it ran."""
 
 
 class AdaptivePolicy:
-    """Inline while the moving average of recent syncs is short. Starts in the thread, until the disk has proved fast.
+    """Syncs on the loop while the moving average of the sync time is low. Uses the thread until the disk has proved fast.
 
     Two thresholds prevent frequent switching. Large batches never run on the loop, because their time grows with their size.
-    An idle loop delays nobody, so it takes syncs of up to _IDLE_S.
+    Blocking an idle loop delays nothing, so there the average may be as high as _IDLE_S.
     """
 
     def __init__(self) -> None:

@@ -25,25 +25,30 @@ class SyncCounters:
     inline: int = 0
     in_thread: int = 0
     seconds: float = 0.0
-    counts: list[int] = field(default_factory=lambda: [0] * BUCKETS)  # of successful syncs, by duration
+    counts: list[int] = field(default_factory=lambda: [0] * BUCKETS)  # a histogram of the durations of successful syncs
 
 
 class Syncer:
-    """Runs a log's syncs. Create it on the event loop. It has its own thread: an executor costs as much as a fast sync."""
+    """Runs a log's syncs. Create it on the event loop.
+
+    It uses a dedicated thread, because the overhead of an executor is as high as the cost of a fast sync.
+    """
 
     def __init__(self, policy: SyncPolicy | None = None) -> None:
         self.counters = SyncCounters()
         self.busy = False
         self.last_s = 0.0  # how long the last sync took
-        self.in_thread = False  # where the last sync ran, or runs
+        self.in_thread = False  # whether the current or last sync used the thread
         self._policy = policy or AdaptivePolicy()
         self._loop = asyncio.get_running_loop()
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
     def run(self, sync: Callable[[], object], size: int, synced: Synced, *, idle: bool = False) -> None:
-        """Call `sync`, which makes `size` bytes durable, then `synced`: before this returns, or later on the loop. The log may
-        not be touched while the syncer is `busy`. `idle`: see SyncPolicy."""
+        """Call `sync`, which makes `size` bytes durable, and then `synced`, either before returning or later on the loop.
+
+        The log must not be touched while the syncer is `busy`. For `idle`, see SyncPolicy.
+        """
         assert not self.busy
         self.in_thread = not self._policy.inline(size, idle=idle)
         if not self.in_thread:
@@ -58,7 +63,7 @@ class Syncer:
         self._jobs.put(lambda: self._run_in_thread(sync, synced))
 
     def close(self) -> None:
-        """End the thread after a sync that may be running."""
+        """Wait for any running sync, and stop the thread."""
         if self._thread is not None:
             self._jobs.put(None)
             self._thread.join()

@@ -15,20 +15,22 @@ _OVERHEAD = 200
 
 
 class Tail:
-    """Invariant: `_entries[_gone:]` are the entries from `_first` on, without a gap, and take `_bytes` <= `_bytes_max`."""
+    """Invariant: `_entries[_dropped:]` are the consecutive entries from `_first` on, and use `_bytes` <= `_bytes_max`."""
 
-    __slots__ = ("_bytes", "_bytes_max", "_entries", "_first", "_gone")
+    __slots__ = ("_bytes", "_bytes_max", "_dropped", "_entries", "_first")
 
     def __init__(self, bytes_max: int, first: int) -> None:
         self._bytes_max = bytes_max
         self._entries: list[LogEntry] = []
-        self._gone = 0  # dropped entries at the front; removed in bulk, because removing from the front of a list is slow
+        # The number of dropped entries at the front. They are removed in bulk, because removing from the front of a list is
+        # slow.
+        self._dropped = 0
         self._first = first
         self._bytes = 0
 
     @property
     def first(self) -> int:
-        """The oldest entry here; if there is none, the index of the next one."""
+        """The index of the oldest entry in the tail or, if it is empty, of the next entry."""
         return self._first
 
     @property
@@ -42,36 +44,39 @@ class Tail:
             self._entries.append(entry)
             self._bytes += len(entry.payload) + _OVERHEAD
         while self._bytes > self._bytes_max:
-            self._bytes -= len(self._entries[self._gone].payload) + _OVERHEAD
-            self._gone += 1
+            self._bytes -= len(self._entries[self._dropped].payload) + _OVERHEAD
+            self._dropped += 1
             self._first += 1
-        self._shed()
+        self._compact()
 
     def read(self, first: int, last: int, bytes_max: int) -> tuple[LogEntry, ...]:
-        """Entries `first`..`last`, which must be here: as many as take `bytes_max` in a log, but at least one."""
+        """Return the entries from `first` to `last`, inclusive, which must be in the tail.
+
+        Returns as many as fit in `bytes_max` of log records, but at least one.
+        """
         assert self._first <= first <= last
-        shift = self._gone - self._first
+        shift = self._dropped - self._first
         start, stop = first + shift, last + shift + 1
         entries, remaining = self._entries, bytes_max
-        at = start
-        while at < stop and (remaining := remaining - record_size(len(entries[at].payload))) >= 0:
-            at += 1
-        return tuple(entries[start : max(at, start + 1)])
+        end = start
+        while end < stop and (remaining := remaining - record_size(len(entries[end].payload))) >= 0:
+            end += 1
+        return tuple(entries[start : max(end, start + 1)])
 
     def truncate(self, index: int) -> None:
         """Drop the entries after `index`."""
-        keep = max(index + 1 - self._first, 0) + self._gone
+        keep = max(index + 1 - self._first, 0) + self._dropped
         self._bytes -= sum(len(entry.payload) + _OVERHEAD for entry in self._entries[keep:])
         del self._entries[keep:]
         self._first = min(self._first, index + 1)
-        self._shed()
+        self._compact()
 
-    def _shed(self) -> None:
-        """Remove dropped entries from the list when they are more than a small part of it."""
-        if self._gone * 4 > len(self._entries):
-            del self._entries[: self._gone]
-            self._gone = 0
+    def _compact(self) -> None:
+        """Remove the dropped entries from the list once they make up more than a quarter of it."""
+        if self._dropped * 4 > len(self._entries):
+            del self._entries[: self._dropped]
+            self._dropped = 0
 
     def clear(self, first: int) -> None:
         """Drop everything; the next entry is `first`."""
-        self._entries, self._gone, self._first, self._bytes = [], 0, first, 0
+        self._entries, self._dropped, self._first, self._bytes = [], 0, first, 0

@@ -1,7 +1,7 @@
 """The terms of the log's entries, in memory, as the indexes where each term begins.
 
-A term lasts for thousands of entries, so a few indexes answer for every entry without disk access. This includes the entry
-before the first, whose term a leader must name when it sends the first one.
+A term lasts for thousands of entries, so a few indexes give the term of every entry without disk access. This includes the
+entry before the first, whose term a leader needs as `prev_term` when it sends the first entry.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ _NO_LIMIT = 1 << 62
 class WalOptions:
     segment_bytes: int = 64 << 20
     first_segment_bytes: int = 4 << 20  # a new log starts small: its first segment is filled with zeros before use
-    room: DiskRoom | None = None  # None: it takes whole segments for as long as they fit
+    room: DiskRoom | None = None  # if None, whole segments are allocated as long as they fit
 
 
 class Wal:
@@ -48,32 +48,33 @@ class Wal:
         first_index ... durable_index     in `_segments`, of which each begins right after the one before
         ... last_index                    in `_inflight`, which a running sync writes, and then in `_pending`
 
-    Only `truncate_suffix` and `reset` lower durable_index. `_term` is the term of that entry.
+    Only `truncate_suffix` and `reset` lower durable_index. `_term` is the term of the last durable entry.
     """
 
-    def __init__(self, disk: Disk, directory: str, owner: bytes, lock_fd: int, found: Recovered, pool: SparePool) -> None:
+    def __init__(self, disk: Disk, directory: str, owner: bytes, lock_fd: int, recovered: Recovered, pool: SparePool) -> None:
         """Use `Wal.open`."""
         self._disk = disk
         self._directory = directory
         self._owner = owner
         self._lock_fd = lock_fd
         self._pool = pool
-        self._sequence = found.sequence_last
-        self._segments = found.segments
-        self._state = threading.Lock()  # guards what both a sync and the owning thread change; never held during disk work
+        self._sequence = recovered.sequence_last
+        self._segments = recovered.segments
+        # Guards the fields that both a sync and the owning thread change. It is never held during disk I/O.
+        self._state_lock = threading.Lock()
         self._syncing = False
         self._pending: list[LogEntry] = []
         self._pending_bytes = 0
         self._inflight: list[LogEntry] = []
         self._stopped: str | None = None
-        self._prepared = False  # the next segment
+        self._prepared = False  # whether the pool has been asked to prepare the next segment
         self._durable = self._last = self._term = 0
-        if found.segments:
-            self._durable = self._last = found.segments[-1].index_last
-            self._term = found.segments[-1].term_last
+        if recovered.segments:
+            self._durable = self._last = recovered.segments[-1].index_last
+            self._term = recovered.segments[-1].term_last
         #: As found when the log was opened: the MEMBERSHIP entries, and (index, term) of each entry that begins a term.
-        self.memberships_found = tuple(index for segment in found.segments for index in segment.memberships_found)
-        self.terms_found = tuple(start for segment in found.segments for start in segment.terms_found)
+        self.memberships_found = tuple(index for segment in recovered.segments for index in segment.memberships_found)
+        self.terms_found = tuple(start for segment in recovered.segments for start in segment.terms_found)
 
     @classmethod
     def open(
@@ -95,16 +96,18 @@ class Wal:
         disk.make_directory(path)
         lock_fd = disk.lock(path)
         try:
-            found = recover(disk, path, owner)
+            recovered = recover(disk, path, owner)
             try:
+                # The previous process may have died between renaming a segment and syncing the directory. A power loss could
+                # then remove that segment, along with the entries that this process adds to it.
                 disk.sync_directory(path)
                 pool = SparePool(
-                    disk, path, options.segment_bytes, housekeeper or HousekeepingThread(), found.spares, options.room
+                    disk, path, options.segment_bytes, housekeeper or HousekeepingThread(), recovered.spares, options.room
                 )
-                wal = cls(disk, path, owner, lock_fd, found, pool)
-                wal._begin(found, options)
+                wal = cls(disk, path, owner, lock_fd, recovered, pool)
+                wal._begin(recovered, options)
             except BaseException:
-                for segment in found.segments:
+                for segment in recovered.segments:
                     segment.close(disk)
                 raise
         except BaseException:
@@ -112,8 +115,8 @@ class Wal:
             raise
         return wal
 
-    def _begin(self, found: Recovered, options: WalOptions) -> None:
-        for name in found.leftovers:
+    def _begin(self, recovered: Recovered, options: WalOptions) -> None:
+        for name in recovered.leftovers:
             self._pool.discard(name)
         if not self._segments:
             try:
@@ -140,7 +143,7 @@ class Wal:
 
     @property
     def unsynced_bytes(self) -> int:
-        """What the next `sync` writes."""
+        """The number of bytes that the next `sync` will write."""
         return self._pending_bytes
 
     @property
@@ -150,7 +153,7 @@ class Wal:
 
     def append(self, entries: Sequence[LogEntry | tuple[int, int, bytes]]) -> int:
         """Append entries that continue the log; returns the bytes that now wait for `sync`. Raises Refused, Stopped."""
-        self._check()
+        self._check_running()
         batch = [entry if isinstance(entry, LogEntry) else LogEntry(*entry) for entry in entries]
         expected = self._last
         size = 0
@@ -163,9 +166,10 @@ class Wal:
             if len(payload) > PAYLOAD_MAX:
                 raise Refused(errno.EFBIG, f"a log entry of {len(payload)} bytes is too large, the limit is {PAYLOAD_MAX}")
             size += record_size(len(payload))
+        # A record stores its position within the batch in 24 bits, and a larger one would overflow into its kind.
         if len(self._pending) + len(batch) > POSITION_MAX:
             raise Refused(errno.EAGAIN, "too many log entries wait for one sync")
-        with self._state:
+        with self._state_lock:
             self._pending += batch
             self._pending_bytes += size
             self._last = expected
@@ -174,11 +178,11 @@ class Wal:
     def sync(self) -> int:
         """Make everything appended before the call durable; returns the last durable index.
 
-        Refused(ENOSPC): the unsynced entries are gone, `last_index` is `durable_index` again, and the log can be used as soon
-        as there is space. Stopped: the log must be opened again; the entries may be in it.
+        After Refused(ENOSPC), the unsynced entries are gone, `last_index` equals `durable_index` again, and the log is usable
+        as soon as there is space. After Stopped, the log must be reopened, and may or may not contain the entries.
         """
-        self._check()
-        with self._state:
+        self._check_running()
+        with self._state_lock:
             if self._syncing:
                 raise RuntimeError("one sync at a time")
             if not self._pending:
@@ -189,8 +193,11 @@ class Wal:
         try:
             self._write(batch, size)
         except OSError as error:
-            self._forget()
+            # Entries appended during the write are dropped too, because they would follow a gap.
+            self._drop_unsynced()
             if error.errno not in _NO_SPACE:
+                # Never retry a failed sync. The kernel may have dropped the dirty pages, and a second sync would succeed
+                # without them.
                 raise self._stop(error) from error
             raise Refused(errno.ENOSPC, f"no space for the log in {self._directory}: {error.strerror}") from error
         finally:
@@ -199,37 +206,38 @@ class Wal:
         return self._durable
 
     def read(self, first: int, last: int, bytes_max: int = _NO_LIMIT) -> list[LogEntry]:
-        """Entries `first`..`last`, as many as fit in `bytes_max` but at least one. Raises LogCorrupt, OSError.
+        """Return the entries from `first` to `last`, inclusive: as many as fit in `bytes_max`, but at least one. Raises
+        LogCorrupt, OSError.
 
         Entries that were appended but are not durable yet are returned too.
         """
-        with self._state:
+        with self._state_lock:
             segments, durable = tuple(self._segments), self._durable
-            memory = [*self._inflight, *self._pending]
-        if not segments[0].header.base <= first <= last <= durable + len(memory):
+            unsynced = [*self._inflight, *self._pending]
+        if not segments[0].header.base <= first <= last <= durable + len(unsynced):
             raise ValueError(
                 f"entries {first} to {last} are not in the log, which has {segments[0].header.base} to {self._last}"
             )
         entries: list[LogEntry] = []
-        used = 0
+        used_bytes = 0
         for segment in segments:
             start, stop = max(first, segment.header.base), min(last, segment.index_last, durable)
             if start <= stop:
-                part = segment.read(self._disk, start, stop, bytes_max - used, least=0 if entries else 1)
+                part = segment.read(self._disk, start, stop, bytes_max - used_bytes, least=0 if entries else 1)
                 entries += part
                 if len(part) <= stop - start:
                     return entries
-                used += sum(record_size(len(entry.payload)) for entry in part)
-        for entry in memory[max(first - durable - 1, 0) : max(last - durable, 0)]:
+                used_bytes += sum(record_size(len(entry.payload)) for entry in part)
+        for entry in unsynced[max(first - durable - 1, 0) : max(last - durable, 0)]:
             size = record_size(len(entry.payload))
-            if entries and used + size > bytes_max:
+            if entries and used_bytes + size > bytes_max:
                 break
             entries.append(entry)
-            used += size
+            used_bytes += size
         return entries
 
     def term_at(self, index: int) -> int:
-        """The term of an entry, or of the one before the first. Raises ValueError outside of that."""
+        """Return the term of an entry, or of the entry just before the first. Raises ValueError for any other index."""
         if index == self.first_index - 1:
             return self._segments[0].header.term_before
         return self.read(index, index)[0].term
@@ -241,6 +249,8 @@ class Wal:
             raise ValueError(f"cannot cut after {index}: the log has {self.first_index} to {self._last}")
         if index < self._durable:
             term = self.term_at(index)
+            # A new segment supersedes the suffix in one atomic step. Erasing the records in place could be interrupted by a
+            # crash, and leave a gap that looks like corruption.
             self._replace(base=index + 1, term_before=term, start=False)
             while len(self._segments) > 1 and self._segments[-2].header.base > index:
                 self._retire(self._segments.pop(-2))
@@ -256,6 +266,7 @@ class Wal:
     def reset(self, index: int, term: int) -> None:
         """Drop everything: the log continues after `index`, which came from a state image. Durable on return."""
         self._check_idle()
+        # The `start` flag voids all older segments at once, so a crash before they are removed cannot bring them back.
         self._replace(base=index + 1, term_before=term, start=True)
         for segment in self._segments[:-1]:
             self._retire(segment)
@@ -266,14 +277,16 @@ class Wal:
         self._assert_invariants()
 
     def trim_point(self, index: int, retain_bytes: int) -> int:
-        """The last index that `trim` would remove, if entries up to `index` are not needed and the last `retain_bytes` stay:
-        the end of a segment, or the entry before the first. O(number of segments)."""
+        """Return the last index that can be trimmed, if the entries after `index` and the last `retain_bytes` must stay.
+
+        This is the end of a segment, or `first_index - 1` if nothing can be trimmed. O(number of segments).
+        """
         segments = tuple(self._segments)
-        remain = self.size_bytes
+        remaining_bytes = self.size_bytes
         point = segments[0].header.base - 1
         for segment, successor in pairwise(segments):
-            remain -= segment.end - FIRST_RECORD
-            if successor.header.base > index + 1 or remain < retain_bytes:
+            remaining_bytes -= segment.end - FIRST_RECORD
+            if successor.header.base > index + 1 or remaining_bytes < retain_bytes:
                 break
             point = successor.header.base - 1
         return point
@@ -281,7 +294,7 @@ class Wal:
     def trim(self, index: int) -> None:
         """Remove, in the background, the segments that hold only entries up to `index`."""
         while True:
-            with self._state:
+            with self._state_lock:
                 if len(self._segments) < 2 or self._segments[1].header.base > index + 1:
                     return
                 segment = self._segments.pop(0)
@@ -289,7 +302,7 @@ class Wal:
 
     def close(self) -> None:
         """Release files and lock. Unsynced entries are lost. Idempotent."""
-        self._check_idle(stopped_is_fine=True)
+        self._check_idle(allow_stopped=True)
         if self._lock_fd < 0:
             return
         self._stopped = self._stopped or "the log is closed"
@@ -301,6 +314,7 @@ class Wal:
 
     def _write(self, batch: list[LogEntry], size: int) -> None:
         segment = self._segments[-1]
+        # A batch never spans segments. Otherwise a full disk could refuse its second part after the first had become durable.
         if segment.end + size > segment.size:
             segment = self._roll(size)
         data, offsets = encode_batch(segment.tag, batch, self._durable)
@@ -309,20 +323,24 @@ class Wal:
             self._disk.write_durable(segment.fd, data, end)
         except OSError as error:
             if error.errno in _NO_SPACE:
+                # The caller will report these entries as refused. Records that did reach the disk must not reappear after a
+                # restart.
                 self._erase(segment, end, len(data))
             raise
-        with self._state:
+        with self._state_lock:
             segment.offsets.extend([end + offset for offset in offsets])
             segment.end = end + len(data)
             segment.term_last = self._term = batch[-1].term
             self._durable = batch[-1].index
+            # Clear this under the same lock, or a concurrent `read` would count the batch both as durable and as in flight.
             self._inflight = []
         if not self._prepared and segment.end * 4 > segment.size:
             self._prepared = True
             self._pool.prepare()
 
     def _erase(self, segment: Segment, start: int, size: int) -> None:
-        """Erase a write that ran out of space. A crash halfway leaves a torn batch, which recovery cuts."""
+        """Erase a write that ran out of space. A crash halfway leaves a torn batch, which recovery truncates."""
+        # Overwrite only up to the last nonzero byte, because writing the whole range could run out of space again.
         written = self._disk.read(segment.fd, size, start).rstrip(b"\0")
         try:
             if written:
@@ -335,7 +353,7 @@ class Wal:
         return self._activate(spare, base=self._durable + 1, term_before=self._term, start=False)
 
     def _replace(self, *, base: int, term_before: int, start: bool) -> None:
-        """Start a new last segment outside of `sync`, with the same errors."""
+        """Start a new segment that supersedes all entries from `base` on. Raises Refused and Stopped, like `sync`."""
         try:
             self._activate(self._pool.take(FIRST_RECORD), base=base, term_before=term_before, start=start)
         except OSError as error:
@@ -344,10 +362,12 @@ class Wal:
             raise Refused(errno.ENOSPC, f"no space for the log in {self._directory}: {error.strerror}") from error
 
     def _activate(self, spare: Spare, *, base: int, term_before: int, start: bool) -> Segment:
-        """Turn a spare file into the last segment: header, then name, each durable before the next step."""
+        """Turn a spare file into the log's last segment."""
         header = SegmentHeader(self._owner, self._sequence + 1, base, term_before, start)
         path = os.path.join(self._directory, header.name)
         try:
+            # The header must be durable before the rename. Otherwise a crash could leave a segment without a valid header,
+            # which recovery treats as corruption.
             self._disk.write_durable(spare.fd, header.encode(), 0)
             self._disk.rename(spare.path, path)
         except OSError:
@@ -356,11 +376,12 @@ class Wal:
         try:
             self._disk.sync_directory(self._directory)
         except OSError as error:
+            # The new segment may or may not survive a crash, so neither it nor its predecessor can safely take more entries.
             self._disk.close(spare.fd)
             raise self._stop(error) from error
         self._sequence += 1
         segment = Segment(path, spare.fd, header, spare.size)
-        with self._state:
+        with self._state_lock:
             self._segments.append(segment)
         self._prepared = False
         return segment
@@ -368,8 +389,8 @@ class Wal:
     def _retire(self, segment: Segment) -> None:
         self._pool.retire(segment.path, segment.fd, segment.size)
 
-    def _forget(self) -> None:
-        with self._state:
+    def _drop_unsynced(self) -> None:
+        with self._state_lock:
             self._pending, self._pending_bytes = [], 0
             self._last = self._durable
 
@@ -381,16 +402,16 @@ class Wal:
         return Stopped(self._stopped)
 
     def _assert_invariants(self) -> None:
-        """For the rare steps that find or replace segments. No sync may run."""
-        assert all(one.index_last + 1 == successor.header.base for one, successor in pairwise(self._segments))
+        """Assert the invariants, after segments were recovered or replaced. Must not be called during a sync."""
+        assert all(segment.index_last + 1 == successor.header.base for segment, successor in pairwise(self._segments))
         assert self._segments[-1].index_last == self._durable == self._last - len(self._pending)
 
-    def _check(self) -> None:
+    def _check_running(self) -> None:
         if self._stopped is not None:
             raise Stopped(self._stopped)
 
-    def _check_idle(self, *, stopped_is_fine: bool = False) -> None:
-        if not stopped_is_fine:
-            self._check()
+    def _check_idle(self, *, allow_stopped: bool = False) -> None:
+        if not allow_stopped:
+            self._check_running()
         if self._syncing:
             raise RuntimeError("a sync is running")

@@ -2,10 +2,11 @@
 
 Rules:
 - The base file is written last. Until then, founding and joining can be repeated after a crash.
-- A single server founds its cluster at its first start. Only its directory can be founded again, for a member with a name and
-  addresses, so that other nodes can join. That keeps its state, its identity, and the part of its log that the state lacks.
-  A log that the state holds completely is dropped: new nodes then receive the state, and need not replay its history.
-- A joining node brings no data: an unknown directory's content has no place in the cluster's history.
+- A single server founds its cluster when it first starts. Only a single server's directory can be founded a second time, to
+  give its member a name and addresses so that other nodes can join. This keeps its state, its identity, and the log entries
+  that the state lacks. If the state holds all entries, the log is dropped, so that new nodes receive the state instead of
+  replaying its history.
+- A joining node must start empty, because existing data would not be part of the cluster's history.
 
 Not here: how the cluster adds the new node (membership.add, by an entry of the log).
 """
@@ -44,11 +45,11 @@ def found_cluster(
     options: WalOptions | None = None,
     housekeeper: Housekeeper | None = None,
 ) -> Membership:
-    """Make the directory the first node of a cluster with only this member; returns the membership.
+    """Make the directory the first node of a cluster whose only member is `member`, and return the membership.
 
-    `state_index`: the index of the directory's state when it has no log (a restored image, taken at `state_term`).
-    Raises Refused (EEXIST: there is a cluster already; EINVAL), LogCorrupt, Stopped, OSError
-    (EBUSY: a server runs on it).
+    If the directory has a state but no log, as after a restore, `state_index` and `state_term` identify the state's last entry.
+    Raises Refused (EEXIST if it already belongs to a cluster, or EINVAL), LogCorrupt, Stopped, and OSError (EBUSY if a server
+    is running on it).
     """
     disk.make_directory(directory)
     lock_fd = disk.lock(directory)
@@ -106,7 +107,7 @@ def join_cluster(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable
         identity = identities.load_identity(disk, directory)
         if identity is not None and identity.cluster_id != cluster_id:
             raise Refused(errno.EEXIST, f"{directory} belongs to cluster {identity.cluster_id}; use an empty directory")
-        if _used(disk, directory):
+        if _has_log_or_state(disk, directory):
             raise Refused(errno.EEXIST, f"{directory} has a log or a state; a new node needs an empty directory")
         reserve = Reserve(disk, directory)
         base = BaseFile(disk, directory, reserve)
@@ -122,5 +123,5 @@ def join_cluster(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable
         disk.close(lock_fd)
 
 
-def _used(disk: Disk, directory: str) -> bool:
+def _has_log_or_state(disk: Disk, directory: str) -> bool:
     return not {WAL_NAME, STATE_NAME}.isdisjoint(disk.list(directory))

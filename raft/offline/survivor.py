@@ -1,15 +1,16 @@
-"""Makes one survivor's directory a cluster of one, after a majority was lost for good. Offline, and dangerous.
+"""Turns a surviving node into a one-node cluster, after a majority was permanently lost. Offline, and dangerous.
 
-The survivor's data becomes the truth. Acknowledged entries that it never received are lost; entries that it has and that were
-never acknowledged take effect. Rules:
-- The cluster gets a new id first. If the other old nodes come back, they form a separate cluster, and neither hears the other:
-  otherwise both could elect a leader. The old nodes must be wiped and added again.
-- Then a membership of this node alone is appended to its log, in a term in which it has voted for itself. The node would have
-  found the same if the others had been removed; everything after that is normal Raft.
-- A crash in between leaves a node that cannot elect a leader; repeating the operation completes it.
+The survivor's data becomes authoritative. Acknowledged entries that it never received are lost, and unacknowledged entries in
+its log take effect. Rules:
 
-Not here: which survivor is the best. `look` returns what decides it: the log with the highest last term, and of those the
-longest.
+- The cluster first gets a new ID, so that old nodes that come back cannot connect to the survivor. Otherwise one cluster could
+  have two leaders. The old nodes must be wiped and added again.
+- Then a membership with only this node is appended to its log, in a term in which it has voted for itself. The log now looks as
+  if the other nodes had been removed normally, and ordinary Raft applies from there on.
+- A crash in between leaves a node that cannot elect a leader. Repeating the operation completes it.
+
+The caller chooses the survivor, from the results of `read_survivor`. The best one has the highest last term and, among those,
+the longest log.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Survivor:
 
     identity: NodeIdentity
     membership: Membership  # the newest membership that it knows
-    name: str  # its own name in it
+    name: str  # the survivor's name in that membership
     term: int
     first_index: int
     last_index: int
@@ -46,9 +47,10 @@ class Survivor:
     state_index: int
 
 
-def look(disk: Disk, directory: str, state_index: int) -> Survivor:
-    """Read the survivor's data. Raises Refused (EINVAL: no member of a cluster), LogCorrupt, Stopped, OSError (EBUSY: it
-    runs).
+def read_survivor(disk: Disk, directory: str, state_index: int) -> Survivor:
+    """Read the identity, the membership and the log position of a stopped node.
+
+    Raises Refused (EINVAL if it is not a cluster member), LogCorrupt, Stopped, and OSError (EBUSY if it is running).
     """
     identity = _identity(disk, directory)
     raft_log = RaftLog.open(directory, disk=disk, identity=identity, state_index=state_index)
@@ -59,23 +61,26 @@ def look(disk: Disk, directory: str, state_index: int) -> Survivor:
 
 
 def make_alone(disk: Disk, directory: str, state_index: int, *, first: bytes = b"") -> tuple[Survivor, Survivor]:
-    """Make it a cluster of one; returns its data before and after. `first`: an entry that the new cluster applies before it
-    serves. Errors as for `look`, and Refused(ENOSPC)."""
-    was = look(disk, directory, state_index)
-    fresh = replace(was.identity, cluster_id=str(uuid.uuid4()))
-    replace_file(disk, directory, identities.FILE_NAME, json.dumps(asdict(fresh), indent=1).encode() + b"\n")
-    raft_log = RaftLog.open(directory, disk=disk, identity=fresh, state_index=state_index)
+    """Turn the node into a one-node cluster, and return its description before and after.
+
+    `first` is the payload of an entry that the new cluster applies before it serves clients. Raises the same errors as
+    `read_survivor`, and Refused(ENOSPC).
+    """
+    before = read_survivor(disk, directory, state_index)
+    new_identity = replace(before.identity, cluster_id=str(uuid.uuid4()))
+    replace_file(disk, directory, identities.FILE_NAME, json.dumps(asdict(new_identity), indent=1).encode() + b"\n")
+    raft_log = RaftLog.open(directory, disk=disk, identity=new_identity, state_index=state_index)
     try:
-        own = raft_log.membership.get(was.name)
-        assert own is not None
+        own_member = raft_log.membership.get(before.name)
+        assert own_member is not None
         term = raft_log.term + 1
-        raft_log.save_vote(term, was.name)
+        raft_log.save_vote(term, before.name)
         if first:
             raft_log.append([LogEntry(raft_log.last_index + 1, term, first, DATA)])
         index = raft_log.last_index + 1
-        raft_log.append([LogEntry(index, term, members.encode(members.initial(own)), MEMBERSHIP)])
+        raft_log.append([LogEntry(index, term, members.encode(members.initial(own_member)), MEMBERSHIP)])
         raft_log.sync()
-        return was, _describe(raft_log, fresh, directory, state_index)
+        return before, _describe(raft_log, new_identity, directory, state_index)
     finally:
         raft_log.close()
 
@@ -92,13 +97,13 @@ def _describe(raft_log: RaftLog, identity: NodeIdentity, directory: str, state_i
     membership = raft_log.membership
     if membership.is_single:
         raise Refused(errno.EINVAL, f"{directory} belongs to a single server, which needs no other node; just start it")
-    own = next((member for member in membership.members if member.incarnation == identity.node_id), None)
-    if own is None:
+    own_member = next((member for member in membership.members if member.incarnation == identity.node_id), None)
+    if own_member is None:
         raise Refused(errno.EINVAL, f"{directory} belongs to no member of its cluster: it was never added, or it was removed")
     return Survivor(
         identity=identity,
         membership=membership,
-        name=own.name,
+        name=own_member.name,
         term=raft_log.term,
         first_index=raft_log.first_index,
         last_index=raft_log.last_index,

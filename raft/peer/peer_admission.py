@@ -29,7 +29,7 @@ class Reason:
     OLD_DISK: Final = "old-disk"  # an old copy of the member's disk
 
 
-_ADD_ANEW: Final = "remove the node from the cluster and add it again with an empty directory"
+_REJOIN_ADVICE: Final = "remove the node from the cluster and add it again with an empty directory"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,26 +37,26 @@ class Circumstances:
     """What this node knows of a connection before the Hello."""
 
     cluster_id: str
-    name: str  # this node's
+    name: str  # this node's name
     membership: Membership
     dialed: str | None  # the node that this one dialed; None for an incoming connection
     proven: str | None  # the node in the verified certificate; None without TLS
 
 
-def judge(hello: Hello, here: Circumstances, book: PeerBook) -> PeerRefusal | None:
-    """The refusal of a node that has sent this Hello; None if it may connect."""
+def judge(hello: Hello, local: Circumstances, book: PeerBook) -> PeerRefusal | None:
+    """Check a node's Hello. Returns the reason to refuse the node, or None if it may connect."""
     if hello.protocol != PROTOCOL:
         text = f"it speaks version {hello.protocol} of the peer protocol, this node {PROTOCOL}; run the same release on both"
         return PeerRefusal(Reason.PROTOCOL, text)
-    if hello.cluster_id != here.cluster_id:
-        return PeerRefusal(Reason.CLUSTER, f"it belongs to cluster {hello.cluster_id}, this node to {here.cluster_id}")
-    if here.proven is not None and hello.name != here.proven:
-        return PeerRefusal(Reason.CERTIFICATE, f"it claims to be {hello.name}, but its certificate is that of {here.proven}")
-    if hello.name == here.name:
-        return PeerRefusal(Reason.NAME, f"it has this node's own name, {here.name}; give every node a name of its own")
-    if here.dialed is not None and hello.name != here.dialed:
-        return PeerRefusal(Reason.NAME, f"the peer address of {here.dialed} belongs to {hello.name}; correct the address")
-    return _judge_membership(hello, here.membership) or _judge_disk(hello, book)
+    if hello.cluster_id != local.cluster_id:
+        return PeerRefusal(Reason.CLUSTER, f"it belongs to cluster {hello.cluster_id}, this node to {local.cluster_id}")
+    if local.proven is not None and hello.name != local.proven:
+        return PeerRefusal(Reason.CERTIFICATE, f"it claims to be {hello.name}, but its certificate is that of {local.proven}")
+    if hello.name == local.name:
+        return PeerRefusal(Reason.NAME, f"it has this node's own name, {local.name}; give every node a name of its own")
+    if local.dialed is not None and hello.name != local.dialed:
+        return PeerRefusal(Reason.NAME, f"the peer address of {local.dialed} belongs to {hello.name}; correct the address")
+    return _judge_membership(hello, local.membership) or _judge_disk(hello, book)
 
 
 def belongs(name: str, incarnation: str, membership_index: int, membership: Membership) -> bool:
@@ -64,6 +64,8 @@ def belongs(name: str, incarnation: str, membership_index: int, membership: Memb
     member = membership.get(name)
     if member is not None and member.incarnation == incarnation:
         return True
+    # A new node knows no members yet, and a lagging node may not know the current leader. If they refused unknown nodes, they
+    # could never receive the membership that lists them.
     return not membership.members or membership_index > membership.index
 
 
@@ -71,20 +73,21 @@ def _judge_membership(hello: Hello, membership: Membership) -> PeerRefusal | Non
     if belongs(hello.name, hello.incarnation, hello.membership_index, membership):
         return None
     if hello.name in membership:
-        text = f"the disk of {hello.name} is not the one that was a member: {_ADD_ANEW}"
+        text = f"the disk of {hello.name} is not the one that was a member: {_REJOIN_ADVICE}"
         return PeerRefusal(Reason.OTHER_DISK, text)
     return PeerRefusal(Reason.NOT_MEMBER, f"{hello.name} is not a member of the cluster: it was removed, or not added yet")
 
 
 def _judge_disk(hello: Hello, book: PeerBook) -> PeerRefusal | None:
-    why = book.objection(hello.name, memory_of(hello))
-    if why is None:
+    objection = book.objection(hello.name, reported_disk(hello))
+    if objection is None:
         return None
     return PeerRefusal(
-        Reason.OLD_DISK, f"the disk of {hello.name} is an old copy: {why}. Bring the newest disk back, or {_ADD_ANEW}"
+        Reason.OLD_DISK,
+        f"the disk of {hello.name} is an old copy: {objection}. Bring the newest disk back, or {_REJOIN_ADVICE}",
     )
 
 
-def memory_of(hello: Hello) -> KnownDisk:
-    """The disk's data as its node reports them."""
+def reported_disk(hello: Hello) -> KnownDisk:
+    """Return the state of the sender's disk, as its Hello reports it."""
     return KnownDisk(hello.incarnation, hello.start, hello.start_nonce, hello.last_term, hello.last_index)

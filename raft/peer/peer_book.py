@@ -4,8 +4,8 @@ Raft relies on disks that do not forget. An old copy of a disk (a restored image
 incarnation, but its log lacks entries that it acknowledged, and its vote could make the cluster lose them. Three checks detect
 it:
 - Every disk counts the starts of its node, and every handshake reports the count: a lower one than before means an older copy.
-- Each start has a nonce: the same count with another nonce means a second copy that was started as often.
-- The last entry known to be committed and durable on that disk: a log that ends before it has lost it.
+- Each start has a nonce: the same count with a different nonce means a second copy that was started equally often.
+- The leader records the last entry known to be committed and durable on each disk: a log that ends earlier has lost entries.
 
 One file, replaced atomically and checksummed. Starts are saved before a handshake continues, progress from time to time: a
 crash only makes a check less strict. When the file cannot be written, the node continues with what is in memory. When it cannot
@@ -43,7 +43,7 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class KnownDisk:
-    """What is known of one disk. (`term`, `index`): a committed entry that was durable there; 0 = none yet."""
+    """The recorded state of a peer's disk. `term` and `index` identify a committed entry that was durable on it, or are 0."""
 
     incarnation: str
     start: int
@@ -75,29 +75,33 @@ class PeerBook:
     def get(self, name: str) -> KnownDisk | None:
         return self._peers.get(name)
 
-    def objection(self, name: str, met: KnownDisk) -> str | None:
-        """Why the presented disk is an old copy; None when it is not. `met.term` and `met.index` are its log's end."""
-        known = self._peers.get(name)
-        if known is None or known.incarnation != met.incarnation:
+    def objection(self, name: str, reported: KnownDisk) -> str | None:
+        """Return the evidence that the reported disk is an old copy, or None if there is none.
+
+        `reported.term` and `reported.index` identify the last entry of its log.
+        """
+        recorded = self._peers.get(name)
+        if recorded is None or recorded.incarnation != reported.incarnation:
             return None
-        if met.start < known.start:
-            return f"it counts {met.start} starts, and {known.start} were seen"
-        if met.start == known.start and met.nonce != known.nonce:
-            return f"another copy of it was started as often ({met.start} times)"
-        if met.index < known.index or met.term < known.term:
+        if reported.start < recorded.start:
+            return f"it counts {reported.start} starts, and {recorded.start} were seen"
+        if reported.start == recorded.start and reported.nonce != recorded.nonce:
+            return f"another copy of it was started as often ({reported.start} times)"
+        if reported.index < recorded.index or reported.term < recorded.term:
             return (
-                f"its log ends with entry {met.index} of term {met.term}, and it had acknowledged entry {known.index} of term "
-                f"{known.term}"
+                f"its log ends with entry {reported.index} of term {reported.term}, and it had acknowledged entry "
+                f"{recorded.index} of term {recorded.term}"
             )
         return None
 
-    def met(self, name: str, met: KnownDisk) -> None:
-        """Remember this start of an accepted disk. On return it is saved, or the failure is logged."""
-        known = self._peers.get(name)
-        if known is None or known.incarnation != met.incarnation:
-            known = replace(met, start=0, term=0, index=0)
-        self._peers.put(name, replace(known, start=met.start, nonce=met.nonce))
-        if known.start != met.start:
+    def met(self, name: str, reported: KnownDisk) -> None:
+        """Record the start count and nonce of an accepted disk, and save them. A disk error is only logged."""
+        recorded = self._peers.get(name)
+        if recorded is None or recorded.incarnation != reported.incarnation:
+            # Do not record the reported end of the log. It may be uncommitted, and so may legitimately be truncated later.
+            recorded = replace(reported, start=0, term=0, index=0)
+        self._peers.put(name, replace(recorded, start=reported.start, nonce=reported.nonce))
+        if recorded.start != reported.start:
             self._dirty = True
             self.save()
 
@@ -106,9 +110,9 @@ class PeerBook:
 
         `term` is the entry's, not the leader's: the log of `name` may end right there.
         """
-        known = self._peers.get(name)
-        if known is not None and index > known.index:
-            self._peers[name] = replace(known, term=max(term, known.term), index=index)
+        recorded = self._peers.get(name)
+        if recorded is not None and index > recorded.index:
+            self._peers[name] = replace(recorded, term=max(term, recorded.term), index=index)
             self._dirty = True
 
     def save(self) -> None:
@@ -127,17 +131,17 @@ class PeerBook:
 
 
 def _encode(start: int, peers: dict[str, KnownDisk]) -> bytes:
-    facts = {
+    records = {
         name: {
-            "incarnation": known.incarnation,
-            "start": known.start,
-            "nonce": known.nonce.hex(),
-            "term": known.term,
-            "index": known.index,
+            "incarnation": recorded.incarnation,
+            "start": recorded.start,
+            "nonce": recorded.nonce.hex(),
+            "term": recorded.term,
+            "index": recorded.index,
         }
-        for name, known in peers.items()
+        for name, recorded in peers.items()
     }
-    text = json.dumps({"start": start, "peers": facts}, indent=1).encode() + b"\n"
+    text = json.dumps({"start": start, "peers": records}, indent=1).encode() + b"\n"
     return b"%s %08x\n" % (_MAGIC, crc32c(text)) + text
 
 
@@ -147,7 +151,7 @@ def _decode(data: bytes, path: str) -> tuple[int, dict[str, KnownDisk]]:
         if head != b"%s %08x" % (_MAGIC, crc32c(text)):
             raise ValueError("it does not match its checksum")
         fields = json.loads(text)
-        return _number(fields["start"]), {_name(name): _memory(known) for name, known in fields["peers"].items()}
+        return _number(fields["start"]), {_name(name): _known_disk(recorded) for name, recorded in fields["peers"].items()}
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise LogCorrupt(
             f"{path}: cannot be read ({error}). It counts this node's starts, and without it the others would take the disk "
@@ -156,7 +160,7 @@ def _decode(data: bytes, path: str) -> tuple[int, dict[str, KnownDisk]]:
         ) from error
 
 
-def _memory(fields: dict[str, Any]) -> KnownDisk:
+def _known_disk(fields: dict[str, Any]) -> KnownDisk:
     nonce = bytes.fromhex(fields["nonce"])
     return KnownDisk(
         str(fields["incarnation"]), _number(fields["start"]), nonce, _number(fields["term"]), _number(fields["index"])
@@ -165,7 +169,7 @@ def _memory(fields: dict[str, Any]) -> KnownDisk:
 
 def _name(name: str) -> str:
     if not NAME.fullmatch(name):
-        raise ValueError("a name that no node can have")
+        raise ValueError("invalid node name")
     return name
 
 

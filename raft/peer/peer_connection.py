@@ -1,17 +1,22 @@
-"""One connection to another node: TLS, frames, the handshake, and its end (docs/internals/peer-protocol.md).
+"""One connection to another node: TLS, frames, the handshake, and shutdown (docs/internals/peer-protocol.md).
 
     SECURING -> GREETING -> WELCOMING -> OPEN -> CLOSED
         \\___________\\___________\\_________\\-> LINGERING -^
 
-- SECURING: TLS, where there is any. GREETING: our Hello is out, theirs is awaited. WELCOMING: theirs is accepted, their Welcome
-  is awaited. OPEN: messages pass. LINGERING: we have said why we end it, and wait a moment so that they can read it: a socket
-  closed with unread data in it takes its last words along.
-- Whatever arrives before OPEN is at most 4 KiB long, and OPEN must be reached within the handshake's time.
-- What is sent leaves at once, in order: the caller may block in a sync of its log right after it. What the network does not
-  take waits in the transport, up to a limit beyond which the connection ends: consensus sends again what matters.
-- The owner is told of everything; after `lost`, of nothing more. It is not called from inside `send`.
+- SECURING: the TLS handshake is running, if TLS is enabled.
+- GREETING: this node has sent its Hello, and waits for the peer's.
+- WELCOMING: this node has accepted the peer's Hello, and waits for its Welcome.
+- OPEN: messages flow in both directions.
+- LINGERING: this node has sent its reason for closing, and waits briefly for the peer to read it. Closing a socket with unread
+  data resets the connection, which could discard that reason.
 
-It does not know who is a member, nor about other connections.
+Rules:
+- Frames that arrive before OPEN are limited to 4 KiB, and OPEN must be reached within the handshake timeout.
+- Frames are written immediately and in order, because the caller may block in a log sync right afterwards. Data that the socket
+  does not accept is queued up to a limit. Beyond that, the connection is aborted, and Raft resends what is still needed.
+- The owner is notified of every event, and `lost` is the last. It is never called from inside `send`.
+
+A connection knows nothing about the membership or about other connections.
 """
 
 from __future__ import annotations
@@ -61,7 +66,7 @@ class ConnectionState(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ConnectionLimits:
-    queue_bytes_max: int = 64 << 20  # what waits to be sent
+    queue_bytes_max: int = 64 << 20  # the limit of the send queue
     handshake_s: float = 5.0
     linger_s: float = 1.0
 
@@ -76,10 +81,10 @@ class ConnectionOwner(Protocol):
         """This node's current Hello."""
 
     def judge(self, connection: PeerConnection, hello: Hello) -> PeerRefusal | None:
-        """Whether that node may connect: None accepts it, and the connection then has a `hello`."""
+        """Return the reason to refuse the peer, or None to accept it, in which case `connection.hello` is then set."""
 
     def next_serial(self) -> int:
-        """A number larger than all before."""
+        """Return a serial number that is larger than all previous ones."""
 
     def opened(self, connection: PeerConnection) -> None:
         """Called when the connection is ready for messages."""
@@ -93,11 +98,11 @@ class ConnectionOwner(Protocol):
         """Called when the other side has refused this node."""
 
     def lost(self, connection: PeerConnection) -> None:
-        """Called exactly once for every connection that was made, when it has ended; `why` has the reason."""
+        """Called exactly once for every established connection, when it has closed. `close_reason` has the cause."""
 
 
 class PeerConnection(asyncio.Protocol):
-    """Serves one socket. `dialed` is the node that we called, None for an incoming connection."""
+    """Serves one socket. `dialed` is the node that this node dialed, None for an incoming connection."""
 
     def __init__(
         self,
@@ -113,10 +118,10 @@ class PeerConnection(asyncio.Protocol):
         self.dialed = dialed
         self.proven: str | None = None  # the node in the verified certificate
         self.certificate: Verified | None = None
-        self.hello: Hello | None = None  # theirs, once accepted
+        self.hello: Hello | None = None  # the peer's Hello, once it is accepted
         self.serial = 0  # assigned by the node with the lower name
-        self.why = "the other side closed it"
-        self.faulted = False  # it ended because of an error of the other side
+        self.close_reason = "the other side closed it"
+        self.faulted = False  # the connection was closed because of the peer's error
         self.address = "?"
         self.last_contact_at = clock()
         self.pinged_at = clock()
@@ -128,25 +133,27 @@ class PeerConnection(asyncio.Protocol):
         self._splitter = FrameSplitter()
         self._transport: asyncio.Transport | None = None
         self._deadline: asyncio.TimerHandle | None = None
-        self._unread = 0  # bytes taken while lingering
-        self._deaf = False  # the stream can no longer be understood
+        self._linger_bytes = 0  # bytes received while lingering
+        self._discard_input = False  # set when the incoming stream can no longer be parsed
 
     @property
     def peer(self) -> str | None:
-        """The other node's name, as far as it is known: accepted, proven, or dialed."""
+        """The peer's name: from its accepted Hello, else from its certificate, else the name that was dialed."""
         return self.hello.name if self.hello is not None else self.proven or self.dialed
 
     # -- what the owner does -----------------------------------------------------------------------------------------------
 
     def send(self, data: bytes) -> bool:
-        """Send a frame made by `encode`. False when it was dropped: not open, or the queue is full, which ends the
-        connection.
+        """Send a frame from `encode`.
+
+        Returns False if the frame was dropped, because the connection is not open or its queue is full. A full queue also
+        aborts the connection.
         """
         transport = self._transport
         if self.state is not ConnectionState.OPEN or transport is None or transport.is_closing():
             return False
         if transport.get_write_buffer_size() + len(data) > self._limits.queue_bytes_max:
-            self.abort(f"{transport.get_write_buffer_size()} bytes wait to be sent and are not taken")
+            self.abort(f"the send queue is full ({transport.get_write_buffer_size()} bytes)")
             return False
         return self._write(data)
 
@@ -164,33 +171,35 @@ class PeerConnection(asyncio.Protocol):
         self.pinged_at = self._clock()
         self.send(encode(Ping(number)))
 
-    def abort(self, why: str) -> None:
-        """End the connection at once and drop queued data."""
+    def abort(self, reason: str) -> None:
+        """Close the connection immediately, and drop queued data."""
         if self.state is not ConnectionState.CLOSED:
-            self.state, self.why = ConnectionState.CLOSED, why
+            self.state, self.close_reason = ConnectionState.CLOSED, reason
         if self._transport is not None:
             self._transport.abort()
 
-    def close(self, why: str) -> None:
-        """Send queued data, then end the connection; waits only a moment."""
+    def close(self, reason: str) -> None:
+        """Send queued data and close the connection. Aborts it if that takes longer than `linger_s`."""
         if self.state is not ConnectionState.CLOSED:
-            self.state, self.why = ConnectionState.CLOSED, why
+            self.state, self.close_reason = ConnectionState.CLOSED, reason
         self._half_close()
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = made = cast("asyncio.Transport", transport)
-        made.set_write_buffer_limits(0)  # uvloop keeps smaller amounts until the end of the turn, after this node's own sync
-        if self.state is ConnectionState.CLOSED:  # it was closed while it was being made
+        self._transport = stream = cast("asyncio.Transport", transport)
+        # Otherwise uvloop buffers small writes until the end of the loop iteration, so the followers would get entries only
+        # after this node's own sync.
+        stream.set_write_buffer_limits(0)
+        if self.state is ConnectionState.CLOSED:  # it was closed while still connecting
             self._owner.made(self)
             self._transport.abort()
             return
         self.address = _address_of(self._transport)
-        line = self._transport.get_extra_info("socket")
+        sock = self._transport.get_extra_info("socket")
         with contextlib.suppress(OSError):
-            line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._set_deadline(self._limits.handshake_s, self._too_slow)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._set_deadline(self._limits.handshake_s, self._on_handshake_timeout)
         self.last_contact_at = self._clock()
         self._owner.made(self)
         if self._transport.is_closing():
@@ -206,18 +215,18 @@ class PeerConnection(asyncio.Protocol):
         if self.state is ConnectionState.CLOSED:
             return
         if self.state is ConnectionState.LINGERING:
-            self._unread += len(data)
-            if self._unread > LINGER_BYTES_MAX:
-                self.abort(self.why)
-            if self._deaf:
+            self._linger_bytes += len(data)
+            if self._linger_bytes > LINGER_BYTES_MAX:
+                self.abort(self.close_reason)
+            if self._discard_input:
                 return
         try:
             self._receive(data)
-        except TlsFailed as failed:
+        except TlsFailed as failure:
             self._flush_tls()
-            self._linger(str(failed), deaf=True)
+            self._linger(str(failure), discard_input=True)
         except WireError as error:
-            self.refuse(PeerRefusal(Reason.PROTOCOL, str(error)), deaf=True)
+            self.refuse(PeerRefusal(Reason.PROTOCOL, str(error)), discard_input=True)
         self._owner.drained()
 
     def eof_received(self) -> None:
@@ -225,11 +234,11 @@ class PeerConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._transport is None:
-            return  # the owner knows already, or never knew it
+            return  # the owner has been notified already, or never saw this connection
         self._transport = None
         self._cancel_deadline()
         if exc is not None and self.state not in (ConnectionState.CLOSED, ConnectionState.LINGERING):
-            self.why = f"the connection broke: {exc}"
+            self.close_reason = f"the connection broke: {exc}"
         self.state = ConnectionState.CLOSED
         self._owner.lost(self)
 
@@ -239,25 +248,29 @@ class PeerConnection(asyncio.Protocol):
         if self._tls is not None:
             data = self._tls.receive(data)
             self._flush_tls()
-            if self.state is ConnectionState.SECURING and self._tls.established and not self._prove():
+            if self.state is ConnectionState.SECURING and self._tls.established and not self._authenticate():
                 return
         if data:
             splitter = self._splitter
             splitter.feed(data)
-            while self.state is not ConnectionState.CLOSED and not self._deaf and (raw := splitter.take()) is not None:
-                self._frame(decode(raw))
+            while self.state is not ConnectionState.CLOSED and not self._discard_input and (raw := splitter.take()) is not None:
+                self._on_frame(decode(raw))
         if self._tls is not None and self._tls.ended:
-            self.close(self.why)  # it may wait for us before it closes
+            self.close(self.close_reason)  # the peer may be waiting for this side to close first
 
-    def _prove(self) -> bool:
+    def _authenticate(self) -> bool:
         """Check the identity in the certificate once TLS is established, and greet the peer. False if it is refused."""
         assert self._tls is not None
-        who = self._tls.principal()
-        if who is None or who.kind != "node":
-            text = f"its certificate is that of {who}, not of a node" if who else "its certificate names no node of a cluster"
-            self.refuse(PeerRefusal(Reason.CERTIFICATE, text), deaf=True)
+        principal = self._tls.principal()
+        if principal is None or principal.kind != "node":
+            text = (
+                f"its certificate is that of {principal}, not of a node"
+                if principal
+                else "its certificate names no node of a cluster"
+            )
+            self.refuse(PeerRefusal(Reason.CERTIFICATE, text), discard_input=True)
             return False
-        self.proven, self.certificate = who.name, self._tls.certificate()
+        self.proven, self.certificate = principal.name, self._tls.certificate()
         self._greet()
         return True
 
@@ -265,7 +278,7 @@ class PeerConnection(asyncio.Protocol):
         self.state = ConnectionState.GREETING
         self._write(encode(self._owner.hello()))
 
-    def _frame(self, frame: Message | Control) -> None:
+    def _on_frame(self, frame: Message | Control) -> None:
         if isinstance(frame, PeerRefusal):
             self._on_refusal(frame)
         elif self.state is ConnectionState.OPEN:
@@ -289,6 +302,8 @@ class PeerConnection(asyncio.Protocol):
             return
         self.hello = hello
         self.state = ConnectionState.WELCOMING
+        # The node with the higher name sends its Welcome first. The other node replies with the serial that both sides then
+        # use, so that they agree on which of two connections to keep.
         if hello.name < self._name:
             self._write(encode(Welcome(self._owner.next_serial())))
 
@@ -304,6 +319,7 @@ class PeerConnection(asyncio.Protocol):
     def _open(self) -> None:
         self._cancel_deadline()
         self.state = ConnectionState.OPEN
+        # Raise the limit only now, so that an unidentified peer cannot make this node buffer large frames.
         self._splitter.limit = FRAME_BYTES_MAX
         self._owner.opened(self)
 
@@ -315,20 +331,25 @@ class PeerConnection(asyncio.Protocol):
 
     # -- ending ------------------------------------------------------------------------------------------------------------
 
-    def refuse(self, refusal: PeerRefusal, *, deaf: bool = False) -> None:
-        """Send the reason and end the connection."""
+    def refuse(self, refusal: PeerRefusal, *, discard_input: bool = False) -> None:
+        """Send the refusal to the peer, and close the connection."""
         if self.state in (ConnectionState.CLOSED, ConnectionState.LINGERING):
-            self.abort(self.why)
+            self.abort(self.close_reason)
             return
         if self._tls is None or self._tls.established:
             self._write(encode(refusal))
-        self._linger(refusal.detail, deaf=deaf)
+        self._linger(refusal.detail, discard_input=discard_input)
 
-    def _linger(self, why: str, *, deaf: bool) -> None:
+    def _linger(self, reason: str, *, discard_input: bool) -> None:
         if self.state in (ConnectionState.CLOSED, ConnectionState.LINGERING):
-            self.abort(self.why)
+            self.abort(self.close_reason)
             return
-        self.state, self.why, self._deaf, self.faulted = ConnectionState.LINGERING, why, deaf, True
+        self.state, self.close_reason, self._discard_input, self.faulted = (
+            ConnectionState.LINGERING,
+            reason,
+            discard_input,
+            True,
+        )
         self._half_close()
 
     def _half_close(self) -> None:
@@ -337,10 +358,10 @@ class PeerConnection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         self._set_deadline(self._limits.linger_s, transport.abort)
-        with contextlib.suppress(OSError):  # it broke already
+        with contextlib.suppress(OSError):  # the connection is already broken
             transport.write_eof()
 
-    def _too_slow(self) -> None:
+    def _on_handshake_timeout(self) -> None:
         step = "TLS" if self.state is ConnectionState.SECURING else "the handshake"
         self.faulted = True
         self.abort(f"{step} was not complete within {self._limits.handshake_s:g} s")
@@ -364,8 +385,8 @@ class PeerConnection(asyncio.Protocol):
         if self._tls is not None:
             try:
                 data = self._tls.send(data)
-            except TlsFailed as failed:
-                self.abort(str(failed))
+            except TlsFailed as failure:
+                self.abort(str(failure))
                 return False
         transport.write(data)
         return True
@@ -378,7 +399,7 @@ class PeerConnection(asyncio.Protocol):
         if data := self._tls.take():
             transport.write(data)
             if transport.get_write_buffer_size() > self._limits.queue_bytes_max:
-                self.abort("it asks for TLS messages and does not take them")
+                self.abort("it requests TLS messages but does not read them")
 
 
 def _address_of(transport: asyncio.Transport) -> str:

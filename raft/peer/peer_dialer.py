@@ -1,11 +1,11 @@
 """Dials one other node whenever there is no connection to it.
 
-- The node whose name sorts lower dials at once, the other one after a delay. It has to dial when the lower one does not know it
-  yet (a new node knows no others) or cannot reach it.
+- The node whose name sorts lower dials immediately, and the other node after a delay. The second dial is needed if the lower
+  node cannot reach its peer, or does not know it yet, since a new node knows no others.
 - Failed attempts are repeated with exponential backoff and jitter, so that nodes that lost each other do not dial at the same
   time.
 
-One task. `attempt` makes one call and returns when its outcome is known.
+Each dialer is one task. `attempt` dials once, and returns when the outcome is known.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class DialTiming:
+    """The first and the longest delay between attempts, and the initial delay of the node with the higher name."""
+
     first_s: float = 0.05
     most_s: float = 2.0
     patience_s: float = 0.5
@@ -32,21 +34,21 @@ class PeerDialer:
     def __init__(
         self, attempt: Callable[[], Awaitable[None]], timing: DialTiming, rng: random.Random, *, patient: bool, connected: bool
     ) -> None:
-        """`patient`: the other node's name sorts lower. Needs a running loop."""
+        """Start the dialing task on the running loop. `patient` delays dialing, and is set if the peer's name sorts lower."""
         self._attempt = attempt
         self._timing = timing
         self._rng = rng
-        self._patience = timing.patience_s if patient else 0.0
-        self._alone = asyncio.Event()
+        self._initial_delay_s = timing.patience_s if patient else 0.0
+        self._disconnected = asyncio.Event()
         if not connected:
-            self._alone.set()
+            self._disconnected.set()
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def connected(self) -> None:
-        self._alone.clear()
+        self._disconnected.clear()
 
     def disconnected(self) -> None:
-        self._alone.set()
+        self._disconnected.set()
 
     def stop(self) -> None:
         self._task.cancel()
@@ -58,13 +60,13 @@ class PeerDialer:
     async def _run(self) -> None:
         timing, rng = self._timing, self._rng
         while True:
-            await self._alone.wait()
-            await asyncio.sleep(self._patience * rng.uniform(1.0, 1.5))
+            await self._disconnected.wait()
+            await asyncio.sleep(self._initial_delay_s * rng.uniform(1.0, 1.5))
             backoff = Backoff(RetryPolicy(timing.first_s, timing.most_s, jitter=0.5), rng=rng)
-            while self._alone.is_set():
+            while self._disconnected.is_set():
                 try:
                     await self._attempt()
-                except Exception:  # a bug; but a node that stopped dialing would be worse
+                except Exception:  # this is a bug, but giving up on the peer would be worse
                     log.exception("an attempt to reach another node failed")
-                if self._alone.is_set():
+                if self._disconnected.is_set():
                     await asyncio.sleep(backoff.next())

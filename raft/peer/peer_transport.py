@@ -4,16 +4,16 @@ Guarantees to consensus:
 - `connected(name)` and `disconnected(name)` alternate, and messages of `name` come only between them.
 - Within one connection, messages arrive in the order of `send`, each at most once. When a connection ends, messages under way
   are lost.
-- `send` never blocks and never calls back. An accepted message has been passed to the network when `send` returns, if the
-  network takes it.
+- `send` never blocks and never calls back. When it returns, an accepted message has been written to the socket, unless the
+  socket's buffer is full.
 - The other side's identity is proven: by a certificate of the cluster's CA that names the node, by the cluster id, by the
-  disk's incarnation, and by this node's memory of that disk (peer_admission.py, peer_book.py).
+  disk's incarnation, and by this node's record of that disk (peer_admission.py, peer_book.py).
 
 If a pair has two connections, the node with the lower name decides which one stays, by the serial in its Welcome. So both sides
-keep the same one, whichever side dialed, and the first new connection replaces one that a side has forgotten.
+keep the same one, whichever side dialed, and a new connection replaces a half-open one.
 
 A member is dialed at its address in the membership, and at one that `introduce` has given. A wrong address costs only an
-attempt, because the handshake decides who has answered.
+attempt, because the handshake verifies which node has answered.
 
 Everything runs on one event loop. Callers decide whether to run without TLS (`tls` None). The simulator
 replaces this class as a whole.
@@ -38,7 +38,7 @@ from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.notices import Notices
 from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.membership import Addresses, Membership
-from keelfs.raft.peer.peer_admission import Circumstances, Reason, belongs, judge, memory_of
+from keelfs.raft.peer.peer_admission import Circumstances, Reason, belongs, judge, reported_disk
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_connection import ConnectionLimits, ConnectionState, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming, PeerDialer
@@ -48,14 +48,14 @@ from keelfs.tls.contexts import TlsFiles, contexts_of, own_principal
 
 log = get_logger(__name__)
 
-_KEPT_BYTES_MAX: Final = 1 << 20
+_CACHED_BYTES_MAX: Final = 1 << 20
 _DETAIL_MAX: Final = 400
 _CLOSING_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class HelloState:
-    """The end of this node's log and its term; all of it durable."""
+    """This node's durable term, and the last durable entry of its log."""
 
     term: int
     last_index: int
@@ -101,9 +101,9 @@ class PeerTransport:
         state_format: int = 0,
         addresses: Addresses | None = None,
     ) -> None:
-        """`addresses`: where this node is now. Raises CertificateError when the TLS files are not usable for this node."""
-        if tls is not None and (own := own_principal(tls)) != Principal("node", name):
-            raise CertificateError(f"{tls.cert}: it is the certificate of {own}; node {name} needs one of its own")
+        """`addresses` are this node's current addresses. Raises CertificateError if this node cannot use the TLS files."""
+        if tls is not None and (principal := own_principal(tls)) != Principal("node", name):
+            raise CertificateError(f"{tls.cert}: it is the certificate of {principal}; node {name} needs one of its own")
         self.refused_by: dict[str, PeerRefusal] = {}  # nodes that refuse this one, until they accept it
         self._identity = identity
         self._name = name
@@ -121,17 +121,17 @@ class PeerTransport:
         self._pings = itertools.count(1)
         self._open: dict[str, PeerConnection] = {}
         self._all: set[PeerConnection] = set()
-        self._none_left = asyncio.Event()
-        self._none_left.set()
-        self._calls: dict[PeerConnection, asyncio.Future[None]] = {}  # under way; done when it is open or over
-        self._strangers: dict[PeerConnection, None] = {}  # the oldest first
+        self._all_closed = asyncio.Event()
+        self._all_closed.set()
+        self._dials: dict[PeerConnection, asyncio.Future[None]] = {}  # each future completes on open or close
+        self._strangers: dict[PeerConnection, None] = {}  # incoming connections in their handshake, oldest first
         self._dialers: dict[str, PeerDialer] = {}
         self._server: asyncio.Server | None = None
         self._next_tick = Alarm(self._tick)
         self._ticked_at = clock()
         self._saved_at = clock()
         self._closing = False
-        self._kept: tuple[Message, bytes] | None = None
+        self._last_encoded: tuple[Message, bytes] | None = None
 
     # -- what consensus uses -----------------------------------------------------------------------------------------------
 
@@ -158,30 +158,30 @@ class PeerTransport:
         return {name: counts for name, connection in self._open.items() if (counts := connection.counts())}
 
     def state_format(self, name: str) -> int:
-        """What a connected node has said in its Hello; otherwise 0."""
+        """Return the state format that a node has announced in its Hello, or 0 if it is not connected."""
         connection = self._open.get(name)
         return connection.hello.state_format if connection is not None and connection.hello is not None else 0
 
     def announced(self) -> dict[tuple[str, str], Addresses]:
-        """Where this node and the connected ones say that they are, by name and incarnation."""
+        """Return the addresses that this node and the connected nodes announce, by (name, incarnation)."""
         hellos = filter(None, [connection.hello for connection in self._open.values()])
-        others = {(one.name, one.incarnation): Addresses(one.peer, one.client, one.admin) for one in hellos}
+        others = {(hello.name, hello.incarnation): Addresses(hello.peer, hello.client, hello.admin) for hello in hellos}
         return others | {(self._name, self._identity.node_id): self._addresses}
 
     def introduce(self, peers: Mapping[str, str]) -> None:
-        """Also look for these members at these peer addresses, while this process runs."""
+        """Add alternative addresses at which to dial members, until this process exits. `peers` maps names to addresses."""
         membership = self._consensus.acquaintances()
-        self._introduced = {name: at for name, at in {**self._introduced, **peers}.items() if name in membership}
+        self._introduced = {name: address for name, address in {**self._introduced, **peers}.items() if name in membership}
 
     def reconcile(self) -> None:
         """Dial new members and disconnect removed ones, after a change of the membership."""
         membership = self._consensus.acquaintances()
-        wanted = self._others(membership)
-        for name in self._dialers.keys() - wanted:
+        peer_names = self._others(membership)
+        for name in self._dialers.keys() - peer_names:
             self._dialers.pop(name).stop()
-        for name in sorted(wanted - self._dialers.keys()):
+        for name in sorted(peer_names - self._dialers.keys()):
             self._dialers[name] = PeerDialer(
-                lambda name=name: self._call(name),  # type: ignore[misc]  # mypy cannot infer a lambda with a default
+                lambda name=name: self._dial(name),  # type: ignore[misc]  # mypy cannot infer a lambda with a default
                 self._limits.dialing,
                 self._rng,
                 patient=name < self._name,
@@ -204,10 +204,10 @@ class PeerTransport:
         await self._stop_listening()
         for connection in list(self._all):
             connection.close("this node is shutting down")
-        await wait_at_most(self._none_left, _CLOSING_S)
+        await wait_at_most(self._all_closed, _CLOSING_S)
         for connection in list(self._all):
             connection.abort("this node is shutting down")
-        await self._none_left.wait()
+        await self._all_closed.wait()
         for dialer in dialers:
             await dialer.stopped()
         self._book.save()
@@ -221,14 +221,17 @@ class PeerTransport:
         return {member.name for member in membership.members} - {self._name}
 
     async def _stop_listening(self) -> None:
-        """Close the server once accepted sockets are set up. asyncio gives each its transport one iteration later, and its
-        protocol after another. If the server is closed by then, nobody closes the socket."""
+        """Stop accepting connections, and close the server once the accepted sockets are set up.
+
+        asyncio creates a socket's transport one loop iteration after the accept, and connects its protocol after another. If
+        the server is closed before then, the socket leaks.
+        """
         server, self._server = self._server, None
         if server is None:
             return
         try:
-            for listening in server.sockets:
-                self._loop.remove_reader(listening.fileno())
+            for listener in server.sockets:
+                self._loop.remove_reader(listener.fileno())
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         finally:
@@ -242,45 +245,48 @@ class PeerTransport:
             self, name=self._name, dialed=dialed, context=context, limits=self._limits.connection, clock=self._clock
         )
 
-    async def _call(self, name: str) -> None:
-        """One attempt to reach a member; returns when its outcome is known."""
+    async def _dial(self, name: str) -> None:
+        """Try once to connect to a member, first at its introduced address. Returns when the outcome is known."""
         member = self._consensus.acquaintances().get(name)
-        for address in dict.fromkeys((self._introduced.get(name, member.peer), member.peer)) if member is not None else ():
+        if member is None:
+            return
+        for address in dict.fromkeys((self._introduced.get(name, member.peer), member.peer)):
             if not self._closing and name not in self._open:
-                await self._call_at(name, address)
+                await self._dial_address(name, address)
 
-    async def _call_at(self, name: str, address: str) -> None:
+    async def _dial_address(self, name: str, address: str) -> None:
         connection = self._connection(name, self._contexts.client() if self._contexts is not None else None)
-        outcome = self._calls[connection] = self._loop.create_future()
+        outcome = self._dials[connection] = self._loop.create_future()
         try:
             host, port = split_address(address)
             try:
                 async with asyncio.timeout(self._limits.connection.handshake_s):
                     await self._loop.create_connection(lambda: connection, host, port)
             except BaseException:
-                # Cancelled right after the connection was made: uvloop closes it and does not say so, asyncio says it again.
+                # If this task is cancelled right after connecting, uvloop closes the socket without calling `connection_lost`.
+                # asyncio does call it, but a second call is harmless.
                 connection.connection_lost(None)
                 raise
             await outcome
-        except (OSError, ValueError) as error:  # TimeoutError is an OSError, a name that cannot be resolved a ValueError
+        except (OSError, ValueError) as error:  # a timeout is an OSError, and an invalid host name a ValueError
             if self._notices.due("unreachable", name, address):
                 log.info("node %s cannot be reached at %s: %s", name, address, str(error) or "it does not answer")
         finally:
-            del self._calls[connection]
+            del self._dials[connection]
             if connection.state is not ConnectionState.OPEN:
-                connection.abort("given up")
+                connection.abort("the attempt was abandoned")
 
-    def _settled(self, connection: PeerConnection) -> None:
-        outcome = self._calls.get(connection)
+    def _finish_dial(self, connection: PeerConnection) -> None:
+        outcome = self._dials.get(connection)
         if outcome is not None and not outcome.done():
             outcome.set_result(None)
 
-    def _gone(self, name: str) -> None:
-        """Forget a peer's connection that has ended, and tell its dialer and the consensus."""
+    def _on_disconnected(self, name: str) -> None:
+        """Forget a peer's closed connection, and notify its dialer and the Raft node."""
         connection = self._open.pop(name)
         if self._closing:
             return
-        log.info("the connection to node %s is over: %s", name, connection.why)
+        log.info("the connection to node %s is over: %s", name, connection.close_reason)
         if name in self._dialers:
             self._dialers[name].disconnected()
         self._consensus.disconnected(name)
@@ -308,7 +314,7 @@ class PeerTransport:
     def made(self, connection: PeerConnection) -> None:
         """Register a connection. If too many are unidentified, drop the oldest: an honest peer needs only milliseconds."""
         self._all.add(connection)
-        self._none_left.clear()
+        self._all_closed.clear()
         if self._closing:
             connection.abort("this node is shutting down")
         elif connection.dialed is None:
@@ -320,10 +326,10 @@ class PeerTransport:
 
     def judge(self, connection: PeerConnection, hello: Hello) -> PeerRefusal | None:
         membership = self._consensus.acquaintances()
-        here = Circumstances(self._identity.cluster_id, self._name, membership, connection.dialed, connection.proven)
-        refusal = judge(hello, here, self._book)
+        local = Circumstances(self._identity.cluster_id, self._name, membership, connection.dialed, connection.proven)
+        refusal = judge(hello, local, self._book)
         if refusal is None:
-            self._book.met(hello.name, memory_of(hello))
+            self._book.met(hello.name, reported_disk(hello))
         return refusal
 
     def next_serial(self) -> int:
@@ -339,13 +345,14 @@ class PeerTransport:
                 connection.abort("a newer connection is in use")
                 return
             old.abort("a newer connection took its place")
-            self._gone(name)
+            # Report the disconnect before the new connection, because messages in flight on the old one are lost.
+            self._on_disconnected(name)
         self._strangers.pop(connection, None)
         self._open[name] = connection
         self.refused_by.pop(name, None)
         if name in self._dialers:
             self._dialers[name].connected()
-        self._settled(connection)
+        self._finish_dial(connection)
         log.info("connected to node %s at %s", name, connection.address)
         self._consensus.connected(name)
 
@@ -369,16 +376,16 @@ class PeerTransport:
     def lost(self, connection: PeerConnection) -> None:
         self._all.discard(connection)
         self._strangers.pop(connection, None)
-        self._settled(connection)
+        self._finish_dial(connection)
         hello = connection.hello
         if hello is not None and self._open.get(hello.name) is connection:
-            self._gone(hello.name)
+            self._on_disconnected(hello.name)
         elif connection.faulted:
-            who = f"node {connection.peer}" if connection.peer is not None else "a connection"
-            if self._notices.due("fault", connection.peer or connection.address.rpartition(":")[0], connection.why):
-                log.warning("%s at %s was refused: %s", who, connection.address, connection.why)
+            peer_label = f"node {connection.peer}" if connection.peer is not None else "a connection"
+            if self._notices.due("fault", connection.peer or connection.address.rpartition(":")[0], connection.close_reason):
+                log.warning("%s at %s was refused: %s", peer_label, connection.address, connection.close_reason)
         if not self._all:
-            self._none_left.set()
+            self._all_closed.set()
 
     # -- time --------------------------------------------------------------------------------------------------------------
 
@@ -408,10 +415,10 @@ class PeerTransport:
         """Encode a message. The last Append's bytes are cached, because the same entries go to every follower."""
         if not isinstance(message, m.Append) or not message.entries:
             return encode(message)
-        if self._kept is not None and self._kept[0] == message:
-            return self._kept[1]
+        if self._last_encoded is not None and self._last_encoded[0] == message:
+            return self._last_encoded[1]
         data = encode(message)
-        self._kept = (message, data) if len(data) <= _KEPT_BYTES_MAX else None
+        self._last_encoded = (message, data) if len(data) <= _CACHED_BYTES_MAX else None
         return data
 
 
@@ -419,7 +426,7 @@ def split_address(address: str) -> tuple[str, int]:
     """Split host:port or [host]:port. Raises ValueError."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:
-        raise ValueError(f"{address[:64]!r} is no host:port")
+        raise ValueError(f"{address[:64]!r} is not host:port")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -428,7 +435,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def _rank(connection: PeerConnection) -> tuple[int, int]:
-    """The key that decides which of two connections stays: the later start wins, then the later handshake."""
+    """Return the key that decides which of two connections is kept: the peer's later start, then the later handshake."""
     assert connection.hello is not None
     return connection.hello.start, connection.serial
 

@@ -5,7 +5,7 @@ Rules:
   the other side would refuse.
 - Decoding is total: any bytes give a value or a WireError, and every length is checked against a limit before it is used.
 - Append and AppendReply are sent for every entry. They have fixed layouts, which cost a fraction of what protobuf does. Their
-  first bytes are no valid protobuf tags.
+  first bytes are not valid protobuf tags.
 
 Pure. peer_connection.py decides who may send what when.
 """
@@ -53,34 +53,34 @@ class WireError(ReplicationError):
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first frame of either side: who it is, which disk it has, and how far that disk has come."""
+    """The first frame in each direction. It identifies the sender and its disk, and gives the end of its log."""
 
     cluster_id: str
     name: str
     incarnation: str
-    start: int  # how often this disk was started
+    start: int  # how many times a node has been started on this disk
     start_nonce: bytes
     term: int
     last_index: int  # durable
     last_term: int
-    membership_index: int  # of its newest membership; 0 also when it has none
+    membership_index: int  # the index of the sender's newest membership, or 0 if it has none
     protocol: int = PROTOCOL
-    state_format: int = 0  # the newest that its state machine supports
-    peer: str = ""  # where it is now, as in Member; empty if it does not know
+    state_format: int = 0  # the newest format that the sender's state machine supports
+    peer: str = ""  # the sender's current addresses, as in Member; empty if unknown
     client: str = ""
     admin: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """Your Hello is accepted. Of two connections of a pair, the one whose Welcome has the larger serial stays."""
+    """Accepts the peer's Hello. If two nodes have two connections, the one with the larger `serial` is kept."""
 
     serial: int
 
 
 @dataclass(frozen=True, slots=True)
 class PeerRefusal:
-    """Why the sender ends the connection: a value of peer_admission.Reason, and a sentence for people."""
+    """The sender's reason for closing the connection: a peer_admission.Reason, and a human-readable explanation."""
 
     reason: str
     detail: str
@@ -88,7 +88,7 @@ class PeerRefusal:
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """Are you there? The answer repeats `id`."""
+    """A liveness check. The Pong echoes `id`."""
 
     id: int
 
@@ -102,18 +102,18 @@ Control = Hello | Welcome | PeerRefusal | Ping | Pong
 
 
 class _Number(NamedTuple):
-    least: int = 0
-    most: int = NUMBER_MAX
+    minimum: int = 0
+    maximum: int = NUMBER_MAX
 
 
 class _Bytes(NamedTuple):
-    least: int = 0
-    most: int = DIGEST_MAX
+    minimum: int = 0
+    maximum: int = DIGEST_MAX
 
 
 class _Text(NamedTuple):
-    most: int = 64
-    shape: re.Pattern[str] = re.compile(r".+", re.DOTALL)
+    maximum: int = 64
+    pattern: re.Pattern[str] = re.compile(r".+", re.DOTALL)
 
 
 class _Flag(NamedTuple):
@@ -122,13 +122,15 @@ class _Flag(NamedTuple):
 
 _Bound = _Number | _Bytes | _Text | _Flag
 _ANY: Final = _Number()
-_SOME: Final = _Number(least=1)
+_POSITIVE: Final = _Number(minimum=1)
 _FLAG: Final = _Flag()
 
 
 class _Row(NamedTuple):
-    """A kind of frame. `term` bounds the frame's own term, None if it has none. `fields` are in the order of the value's
-    fields.
+    """Describes one kind of frame.
+
+    `term` has the bounds of the frame's term, or is None if it has no term. `fields` are in the same order as in the dataclass
+    `value`.
     """
 
     value: type[Any]
@@ -137,30 +139,30 @@ class _Row(NamedTuple):
     fields: dict[str, _Bound]
 
 
-#: A question comes from a node that is in some term; an answer may come from one that was never in any.
+#: Messages from a candidate or a leader have a positive term. Replies may come from a node that is still in term 0.
 _ROWS: Final = (
-    _Row(m.PreVote, "pre_vote", _SOME, {"last_index": _ANY, "last_term": _ANY}),
+    _Row(m.PreVote, "pre_vote", _POSITIVE, {"last_index": _ANY, "last_term": _ANY}),
     _Row(m.PreVoteReply, "pre_vote_reply", _ANY, {"granted": _FLAG}),
-    _Row(m.Vote, "vote", _SOME, {"last_index": _ANY, "last_term": _ANY, "transfer": _FLAG}),
+    _Row(m.Vote, "vote", _POSITIVE, {"last_index": _ANY, "last_term": _ANY, "transfer": _FLAG}),
     _Row(m.VoteReply, "vote_reply", _ANY, {"granted": _FLAG}),
-    _Row(m.TimeoutNow, "timeout_now", _SOME, {}),
+    _Row(m.TimeoutNow, "timeout_now", _POSITIVE, {}),
     _Row(m.ReadIndex, "read_index", _ANY, {"id": _ANY}),
     _Row(m.ReadIndexReply, "read_index_reply", _ANY, {"id": _ANY, "index": _ANY}),
     _Row(
         m.ImageOffer,
         "image_offer",
-        _SOME,
-        {"index": _SOME, "index_term": _ANY, "size": _SOME, "checksum": _Bytes(least=1)},
+        _POSITIVE,
+        {"index": _POSITIVE, "index_term": _ANY, "size": _POSITIVE, "checksum": _Bytes(minimum=1)},
     ),
-    _Row(m.ImagePull, "image_pull", _ANY, {"index": _SOME, "index_term": _ANY, "offset": _ANY}),
+    _Row(m.ImagePull, "image_pull", _ANY, {"index": _POSITIVE, "index_term": _ANY, "offset": _ANY}),
     _Row(
         m.ImagePiece,
         "image_piece",
         _ANY,
-        {"index": _SOME, "index_term": _ANY, "offset": _ANY, "data": _Bytes(most=PAYLOAD_MAX)},
+        {"index": _POSITIVE, "index_term": _ANY, "offset": _ANY, "data": _Bytes(maximum=PAYLOAD_MAX)},
     ),
-    _Row(m.DivergenceNotice, "diverged", _SOME, {"index": _SOME}),
-    _Row(m.StateReport, "state_report", _SOME, {"index": _SOME, "digest": _Bytes(least=1)}),
+    _Row(m.DivergenceNotice, "diverged", _POSITIVE, {"index": _POSITIVE}),
+    _Row(m.StateReport, "state_report", _POSITIVE, {"index": _POSITIVE, "digest": _Bytes(minimum=1)}),
     _Row(m.Probe, "probe", _ANY, {"id": _ANY, "strain": _ANY}),
     _Row(m.ProbeReply, "probe_reply", _ANY, {"id": _ANY}),
     _Row(
@@ -168,10 +170,10 @@ _ROWS: Final = (
         "hello",
         None,
         {
-            "cluster_id": _Text(shape=_UUID),
-            "name": _Text(shape=NAME),
-            "incarnation": _Text(shape=_UUID),
-            "start": _SOME,
+            "cluster_id": _Text(pattern=_UUID),
+            "name": _Text(pattern=NAME),
+            "incarnation": _Text(pattern=_UUID),
+            "start": _POSITIVE,
             "start_nonce": _Bytes(NONCE_SIZE, NONCE_SIZE),
             "term": _ANY,
             "last_index": _ANY,
@@ -182,7 +184,7 @@ _ROWS: Final = (
             **dict.fromkeys(("peer", "client", "admin"), _Text(ADDRESS_MAX, re.compile(r"[!-~]*"))),
         },
     ),
-    _Row(Welcome, "welcome", None, {"serial": _SOME}),
+    _Row(Welcome, "welcome", None, {"serial": _POSITIVE}),
     _Row(PeerRefusal, "refusal", None, {"reason": _Text(REASON_MAX), "detail": _Text(DETAIL_MAX)}),
     _Row(Ping, "ping", None, {"id": _ANY}),
     _Row(Pong, "pong", None, {"id": _ANY}),
@@ -195,7 +197,7 @@ _BY_KIND: Final = {row.kind: row for row in _ROWS}
 
 
 def encode(value: m.Message | Control) -> bytes:
-    """The frame's bytes, without their length. Raises WireError for what `decode` would not give back."""
+    """Encode a frame, without its length prefix. Raises WireError for any value that `decode` would reject."""
     try:
         if type(value) is m.Append:
             data = _encode_append(value)
@@ -234,7 +236,7 @@ def _encode_reply(reply: m.AppendReply) -> bytes:
 def _encode_row(value: Any) -> bytes:
     row = _BY_VALUE.get(type(value))
     if row is None:
-        raise WireError(f"{type(value).__name__} is no message")
+        raise WireError(f"{type(value).__name__} is not a message")
     frame = pb.Frame()
     body = getattr(frame, row.kind)
     body.SetInParent()
@@ -258,8 +260,8 @@ def decode(data: bytes) -> m.Message | Control:
         if data[:1] == _APPEND_REPLY:
             return _decode_reply(data)
         return _decode_row(decoding.decode(pb.Frame, data))
-    except (DecodeError, struct.error, ValueError) as error:  # ValueError: no UTF-8, in some versions of protobuf
-        raise WireError(f"{len(data)} bytes that are no frame") from error
+    except (DecodeError, struct.error, ValueError) as error:  # some protobuf versions raise ValueError for bad UTF-8
+        raise WireError(f"invalid frame of {len(data)} bytes") from error
 
 
 def _decode_row(frame: pb.Frame) -> m.Message | Control:
@@ -304,23 +306,23 @@ def _decode_reply(data: bytes) -> m.AppendReply:
 
 
 def _within(row: _Row, name: str, bound: _Bound, value: Any) -> Any:
-    """Return the value, or raise WireError."""
+    """Return `value` if it is within `bound`, and raise WireError otherwise."""
     if type(bound) is _Number:
-        if bound.least <= value <= bound.most:
+        if bound.minimum <= value <= bound.maximum:
             return value
     elif type(bound) is _Flag:
         if isinstance(value, bool):
             return value
     elif type(bound) is _Bytes:
-        if bound.least <= len(value) <= bound.most:
+        if bound.minimum <= len(value) <= bound.maximum:
             return value
-    elif type(bound) is _Text and len(value) <= bound.most and bound.shape.fullmatch(value):
+    elif type(bound) is _Text and len(value) <= bound.maximum and bound.pattern.fullmatch(value):
         return value
     raise WireError(f"{row.kind}: {name} is missing or out of bounds")
 
 
 def _check_append(append: m.Append) -> None:
-    """Check what holds for every log: terms never fall or exceed the leader's, kinds are known, payloads fit a record."""
+    """Check that indexes are consecutive, terms never decrease or exceed the leader's, kinds are known, and payloads fit."""
     last, last_term = append.prev_index, append.prev_term or 1
     if len(append.entries) > ENTRIES_MAX:
         raise WireError(f"append: {len(append.entries)} entries; the limit is {ENTRIES_MAX}")
@@ -328,10 +330,11 @@ def _check_append(append: m.Append) -> None:
         if index != last + 1:
             raise WireError(f"append: entry {index} does not follow {last}")
         if not last_term <= term <= append.term or kind not in KINDS:
-            raise WireError("append: an entry of no or an impossible term, or of an unknown kind")
+            raise WireError("append: an entry has an impossible term or an unknown kind")
         if len(payload) > PAYLOAD_MAX:
             raise WireError(f"append: an entry of more than {PAYLOAD_MAX} bytes")
         last, last_term = index, term
+    # NUMBER_MAX is all ones, so the bitwise OR exceeds it exactly if one of the numbers does.
     if not append.term or append.term | last | last_term | append.commit | append.round > NUMBER_MAX:
         raise WireError("append: a term, an index or the round is out of bounds")
 
@@ -348,30 +351,32 @@ class FrameSplitter:
     """Splits a stream into frames. Buffers one incomplete frame and the last chunk, never more than `limit` allows."""
 
     def __init__(self, limit: int = STRANGER_BYTES_MAX) -> None:
-        self.limit = limit  # of the next frame's bytes
+        self.limit = limit  # the largest size of the next frame, in bytes
         self._buffer = bytearray()
-        self._at = 0  # where the next frame begins
+        self._offset = 0  # where the next frame begins
 
     def feed(self, data: bytes) -> None:
-        if self._at:
-            del self._buffer[: self._at]
-            self._at = 0
+        if self._offset:
+            del self._buffer[: self._offset]
+            self._offset = 0
         self._buffer += data
 
     def take(self) -> bytes | None:
-        """The next whole frame, None while there is none. Raises WireError as soon as a length is beyond the limit."""
-        start = self._at + PREFIX.size
+        """Return the next complete frame, or None if there is none yet. Raises WireError as soon as a length
+        exceeds `limit`.
+        """
+        start = self._offset + PREFIX.size
         if start > len(self._buffer):
             return None
-        (length,) = PREFIX.unpack_from(self._buffer, self._at)
+        (length,) = PREFIX.unpack_from(self._buffer, self._offset)
         if length > self.limit:
             raise WireError(f"a frame of {length} bytes is announced; the limit is {self.limit}")
         end = start + length
         if end > len(self._buffer):
             return None
         frame = bytes(memoryview(self._buffer)[start:end])
-        self._at = end
+        self._offset = end
         if end == len(self._buffer):
             self._buffer.clear()  # a large frame's memory is not kept
-            self._at = 0
+            self._offset = 0
         return frame

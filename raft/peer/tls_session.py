@@ -1,9 +1,10 @@
 """One TLS session without I/O: ciphertext in, plaintext out, and the other way round.
 
-Why not the event loop's own TLS: this way a connection exists, is counted and has a deadline before its handshake is over; a
-failed handshake is an error here with a reason, not a line in the loop's log; and the two event loops behave alike.
+This replaces the event loop's own TLS for three reasons. A connection can be counted and given a deadline before its handshake
+is complete. A failed handshake raises an error with a reason, instead of only being logged by the loop. And asyncio and uvloop
+behave the same.
 
-After an error the session is of no use any more, but `take` still gives the alert that tells the other side.
+After an error the session is unusable, but `take` still returns the alert to send to the peer.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _NOT_TLS: Final = re.compile(r"RECORD|PACKET|LENGTH|UNEXPECTED_MESSAGE|VERSION|D
 
 
 class TlsFailed(ReplicationError):
-    """The session has failed. The text completes a sentence that begins with the other side's name."""
+    """The TLS session has failed. In the message, "it" refers to the peer."""
 
 
 class TlsSession:
@@ -42,7 +43,7 @@ class TlsSession:
         self._outgoing = ssl.MemoryBIO()
         self._object = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
         self.established = False
-        self.ended = False  # the other side said goodbye: nothing more comes
+        self.ended = False  # the peer has sent close_notify, so no more data will arrive
 
     def start(self) -> None:
         """Begin the handshake, on the side that connects."""
@@ -58,7 +59,7 @@ class TlsSession:
             while part := self._object.read(_READ_BYTES):
                 parts.append(part)
                 if not self._incoming.pending and not self._object.pending():
-                    break  # asking once more would cost an exception
+                    break  # another read would only raise SSLWantReadError, which is slow
             else:
                 self.ended = True
         except ssl.SSLWantReadError:
@@ -68,7 +69,7 @@ class TlsSession:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def send(self, data: bytes) -> bytes:
-        """Encrypt bytes, and return what is to be sent. Raises TlsFailed."""
+        """Encrypt `data`, and return the ciphertext to send. Raises TlsFailed."""
         view = memoryview(data)
         try:
             while view:
@@ -78,14 +79,14 @@ class TlsSession:
         return self._outgoing.read()
 
     def take(self) -> bytes:
-        """What has to be sent: handshake, alerts."""
+        """Return the pending handshake messages and alerts, which the caller must send."""
         return self._outgoing.read()
 
     def principal(self) -> Principal | None:
         """The identity in the other side's certificate, once the session is established."""
         try:
             return peer_principal(self._object.getpeercert())
-        except (ValueError, ssl.SSLError):  # a name that is no text
+        except (ValueError, ssl.SSLError):  # a name in the certificate cannot be decoded
             return None
 
     def certificate(self) -> verified.Verified | None:
@@ -112,5 +113,5 @@ def _reason(error: ssl.SSLError) -> str:
     if "ALERT" in reason:
         return f"it ended the TLS session: {reason.lower().replace('_', ' ')}"
     if _NOT_TLS.search(reason):
-        return f"what it sends is no TLS: {reason.lower().replace('_', ' ')}"
+        return f"it sent invalid TLS data: {reason.lower().replace('_', ' ')}"
     return f"TLS failed: {reason.lower().replace('_', ' ')}"
