@@ -5,7 +5,7 @@ Its folders are layers, and server.py connects them. pyproject.toml has their or
 
 from keelfs.base import grpc_engine
 
-if __name__ != "keelfs.metaserver":  # from the repository's root
+if __name__ != "keelfs.metaserver":  # imported as a top-level package, from the repository's root
     raise ImportError("import keelfs.metaserver, not metaserver: that would load a second copy of its modules")
 
 grpc_engine.turn_off()  # for servers that do not start from the command line

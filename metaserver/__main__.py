@@ -1,4 +1,4 @@
-"""`python -m keelfs.metaserver`: a server without the command line, for tests and benchmarks. People use `keelfs server`."""
+"""`python -m keelfs.metaserver`: a minimal entry point for tests and benchmarks. Users run `keelfs server`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _announce(ready_fd: int | None, addresses: ServedAddresses) -> None:
 
 
 def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
-    """The config, and the file descriptor that gets a line when the server answers. Raises ServerError, SystemExit."""
+    """Parse the arguments into a config and the descriptor for the readiness line. Raises ServerError, SystemExit."""
     parser = argparse.ArgumentParser(
         prog="metaserver", description="KeelFS metadata server", argument_default=argparse.SUPPRESS
     )
@@ -40,10 +40,10 @@ def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
     option("--name", help="this node's name in its cluster")
     option("--group", type=int, help="the Raft group that this process serves")
     option("--peer", dest="peer_listen", metavar="ADDRESS", help="host:port for the other nodes of the cluster")
-    for whom in ("client", "admin", "peer"):
-        option(f"--advertise-{whom}", metavar="ADDRESS", help="address announced to others")
-    for what, meaning in (("ca", "certificate of the CA"), ("cert", "this node's certificate"), ("key", "its key")):
-        option(f"--tls-{what}", default=None, metavar="FILE", help=f"PEM file: {meaning}")
+    for port_kind in ("client", "admin", "peer"):
+        option(f"--advertise-{port_kind}", metavar="ADDRESS", help="address announced to others")
+    for file_kind, description in (("ca", "certificate of the CA"), ("cert", "this node's certificate"), ("key", "its key")):
+        option(f"--tls-{file_kind}", default=None, metavar="FILE", help=f"PEM file: {description}")
     option("--insecure", action="store_true", help="allow plaintext beyond this machine")
     option("--session-ttl", dest="session_ttl_s", type=float, metavar="SECONDS")
     option("--delete-delay", dest="delete_delay_s", type=float, metavar="SECONDS")
@@ -54,10 +54,10 @@ def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
     option("--changelog-keep", dest="changelog_keep_s", type=float, metavar="SECONDS")
     option("--mirror-retention", dest="mirror_retention_s", type=float, metavar="SECONDS")
     option("--ready-fd", type=int, default=None, help="file descriptor that gets a line when the server answers")
-    given = vars(parser.parse_args(argv))
-    ready_fd = given.pop("ready_fd")
-    tls = tls_files(given.pop("tls_ca"), given.pop("tls_cert"), given.pop("tls_key"))
-    return ServerConfig(tls=tls, **given), ready_fd
+    arguments = vars(parser.parse_args(argv))
+    ready_fd = arguments.pop("ready_fd")
+    tls = tls_files(arguments.pop("tls_ca"), arguments.pop("tls_cert"), arguments.pop("tls_key"))
+    return ServerConfig(tls=tls, **arguments), ready_fd
 
 
 def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | None:

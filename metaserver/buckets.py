@@ -30,7 +30,7 @@ class BlockClasses(Protocol):
     """The storage classes of one volume's blocks. The calls are those of ObjectClasses, and "" is the store's default class."""
 
     async def unshared(self, slices: Sequence[int]) -> set[int]:
-        """Check the keys and the ownership record. Returns those of the slices that no other volume needs."""
+        """Check the store's keys and ownership record, and return the subset of `slices` that no other volume needs."""
 
     async def state_of(self, block: Block) -> ObjectState: ...
     async def stored_bytes(self, block: Block) -> int: ...
@@ -45,31 +45,39 @@ class VolumeObjects(Protocol):
     def classes(self) -> BlockClasses: ...
 
     async def probe(self, *, writing: bool, relaying: bool) -> pb.BlockUrls:
-        """Check the keys; for `writing`, the ownership record; and for `relaying`, that `read` can decrypt. Returns URLs of an
-        object that does not exist."""
+        """Check that the store is usable, and return signed URLs for an object that does not exist.
+
+        The keys are always checked. `writing` also checks the ownership record, and `relaying` that `read` can decrypt.
+        """
 
     async def sign(
         self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0, storage_class: str = ""
     ) -> list[pb.BlockUrls]:
-        """Sign URLs to read the blocks and, for `writing`, to create objects of `stored_bytes` each (0: plain ones)."""
+        """Sign URLs for reading the blocks and, with `writing`, for creating them.
+
+        `stored_bytes` is the size of each new object, or 0 for blocks that are neither compressed nor encrypted.
+        """
 
     async def read(self, block: Block, start: int, length: int) -> bytes:
         """Read and verify a range of a block."""
 
     async def inline(self, stored: bytes) -> bytes:
-        """The bytes of an inline slice, which may be stored encrypted."""
+        """Return the payload of an inline slice, decrypting it if necessary."""
 
     async def owners(self) -> list[pb.StoreOwner | None]:
-        """The ownership records that exist; None for each that names this volume. Works for direct data access too."""
+        """Return the store's ownership records, with None in place of each record that names this volume.
+
+        This also works for volumes with direct data access.
+        """
 
     async def lacks_space(self) -> bool:
-        """Whether the store is a directory on a full disk. Only a write shows that a bucket is full."""
+        """Whether the store is a directory on a full disk. A full bucket can only be detected by writing to it."""
 
     async def try_write(self) -> None:
-        """Write and delete a test object. Fails with ENOSPC if the store is full, and with EACCES for a lack of rights."""
+        """Write and delete a test object. Fails with ENOSPC if the store is full, and with EACCES if access is denied."""
 
     async def delete(self, pending: Sequence[tuple[int, int]]) -> list[int]:
-        """Delete the objects of slices (number, size). Returns the slices that can leave the queue."""
+        """Delete the objects of the (slice, size) pairs. Returns the slices that can be removed from the delete queue."""
 
 
 class Buckets(Protocol):

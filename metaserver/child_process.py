@@ -1,8 +1,8 @@
 """Runs a program as a child process of the server.
 
-It is started with subprocess.Popen, which does not copy this process (vfork). Under uvloop, asyncio does: the copy runs the
-fork handlers of every library, including gRPC's, before it becomes the program, and the event loop waits for that. With other
-threads running, such a copy can hang forever, and the server with it.
+The child is started with subprocess.Popen, which uses vfork. Under uvloop, asyncio's subprocess functions use fork instead: the
+child runs the fork handlers of every library, including gRPC's, before the exec, and the event loop waits for that. If other
+threads are running, the child can deadlock there, and hang the server too.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ class ChildProcess:
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
 
-    async def read(self, most: int) -> bytes:
-        """The next bytes that it writes, b"" at its end. For one whose output is `piped`."""
+    async def read(self, bytes_max: int) -> bytes:
+        """Read up to `bytes_max` bytes of the child's stdout. Returns b"" at EOF. Requires `piped`."""
         assert self._process.stdout is not None
         await _readable(self._process.stdout.fileno())  # waiting in threads would use up the pool
-        return self._process.stdout.read(most)
+        return self._process.stdout.read(bytes_max)
 
     async def complaint(self) -> str:
-        """The last line that it wrote to stderr. For one whose output is `piped`, after its end."""
+        """Return the last line that the child wrote to stderr. Requires `piped`, and that the child has exited."""
         assert self._process.stderr is not None
-        said = (await asyncio.to_thread(self._process.stderr.read, 4096)).decode("utf-8", "replace").strip()
-        return said.splitlines()[-1] if said else "?"
+        stderr = (await asyncio.to_thread(self._process.stderr.read, 4096)).decode("utf-8", "replace").strip()
+        return stderr.splitlines()[-1] if stderr else "?"
 
     async def wait(self) -> int:
-        """Wait for the process to end, and return its exit code."""
+        """Wait for the process to exit, and return its exit code."""
         if self._process.returncode is None:
             pidfd = pidfd_open(self._process.pid)
             try:
@@ -83,8 +83,9 @@ def _start(command: Sequence[str], env: Mapping[str, str] | None, pipe: int | No
 
 
 def environment(config: ServerConfig) -> dict[str, str]:
-    """The environment of a `keelfs` command: the server's own, which has the stores' credentials, and how to connect to the
-    server."""
+    """Return the environment for a child `keelfs` command: the server's own environment, which has the stores' credentials,
+    plus the TLS settings for connecting to the server.
+    """
     variables = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     if config.tls is not None:
         for name, file in (("CA", config.tls.ca), ("CERT", config.tls.cert), ("KEY", config.tls.key)):

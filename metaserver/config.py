@@ -32,41 +32,45 @@ class ServerError(MetaserverError):
 
 @dataclass(frozen=True, slots=True)
 class ServerConfig:
-    """A server's settings. `listen` serves clients, `admin` the administration, `peer_listen` other nodes (None: a single
-    node); all are host:port, port 0 picks a free one. Others are told the `advertise_*` addresses instead, if set."""
+    """A server's settings.
+
+    `listen` serves clients, `admin` serves administrative calls, and `peer_listen` serves other nodes (None for a single node).
+    All are host:port, and port 0 picks a free port. If an `advertise_*` address is set, it is published in place of the
+    listening address.
+    """
 
     data_dir: Path
     listen: str = "127.0.0.1:7420"
     admin: str = "127.0.0.1:7421"
     insecure: bool = False  # allow plaintext beyond this machine
-    name: str = ""  # this node's in its cluster; "" = the one that the data directory knows
+    name: str = ""  # this node's name in its cluster; "" = the name recorded in the data directory
     group: int = 1  # the Raft group that this process serves
     peer_listen: str | None = None
     advertise_client: str = ""
     advertise_admin: str = ""
     advertise_peer: str = ""
-    tls: TlsFiles | None = None  # who is trusted, this node's certificate, its key; None: plaintext
+    tls: TlsFiles | None = None  # the trusted CAs, this node's certificate and its key; None = plaintext
     session_ttl_s: float = 60.0
     sessions_max: int = 16384
-    statistics: bool = True  # time requests, read the reports of mounts, keep the usage history
-    in_flight_max: int = 8192  # changes of one session without result
+    statistics: bool = True  # whether to time requests, read mount reports and keep the usage history
+    in_flight_max: int = 8192  # unanswered changes per session
     watches_per_stream: int = 100_000
     delete_delay_s: float = 30.0
-    mirror_retention_s: float = 24 * 3600.0  # for how long deleted data is kept for a mirror that does not hear of it
+    mirror_retention_s: float = 24 * 3600.0  # how long deleted data is kept for a lagging mirror
     reserve_bytes: int = 64 << 20  # free space of the data directory below which only deletes are accepted
     map_bytes: int = 1 << 40  # grows with the state; a smaller map is a fixed limit
     stop_grace_s: float = 5.0
-    transfer_s: float = 2.0  # how long a leader that stops tries to hand over
+    transfer_s: float = 2.0  # timeout for the leadership transfer at shutdown
     wait_max_s: float = 10.0  # how long a request waits for a majority
-    verify_interval_s: float = 6 * 3600.0  # between comparisons of all nodes' states, which the leader begins; 0 = none
+    verify_interval_s: float = 6 * 3600.0  # how often the leader compares the states of all nodes; 0 = never
     log_segment_bytes: int = 64 << 20
-    changelog_bytes: int = 1 << 30  # of records on disk, about; 0 = there are none
-    changelog_keep_s: float = 7 * 86400.0  # older records go earlier; 0 = only the size counts
-    log_retain_bytes: int = 128 << 20  # of entries that the state holds and a node that was away may lack
-    rehearsal_interval_s: float = 86400.0  # between two rehearsals of a restore; 0 = none
-    rehearsal_command: tuple[str, ...] = ()  # rehearses one for this Raft group; its admin address is added
-    copy_command: tuple[str, ...] = ()  # fills a mirror's own store, while this node leads; its admin address is added
-    dashboard_command: tuple[str, ...] = ()  # answers browsers on the admin port; its address and a socket are added
+    changelog_bytes: int = 1 << 30  # approximate size limit on disk; 0 disables the changelog
+    changelog_keep_s: float = 7 * 86400.0  # maximum age of a record; 0 = only the size limit applies
+    log_retain_bytes: int = 128 << 20  # how much of the checkpointed log is kept for lagging nodes
+    rehearsal_interval_s: float = 86400.0  # how often a restore is rehearsed; 0 = never
+    rehearsal_command: tuple[str, ...] = ()  # rehearses a restore of this Raft group; the admin address is appended
+    copy_command: tuple[str, ...] = ()  # fills a mirror's own store while this node leads; the admin address is appended
+    dashboard_command: tuple[str, ...] = ()  # serves browsers on the admin port; its address and a socket are appended
     buckets: Buckets | None = None  # for volumes with presigned URLs
 
     def validate(self) -> None:
@@ -91,11 +95,11 @@ class ServerConfig:
             if (value := getattr(self, name)) <= 0:
                 raise ServerError(f"{name} must be greater than 0, not {value}", ServerExitCode.CONFIG)
         if min(self.delete_delay_s, self.reserve_bytes, self.verify_interval_s, self.log_retain_bytes) < 0:
-            wrong = "delete_delay_s, reserve_bytes, verify_interval_s and log_retain_bytes must not be negative"
-            raise ServerError(wrong, ServerExitCode.CONFIG)
+            message = "delete_delay_s, reserve_bytes, verify_interval_s and log_retain_bytes must not be negative"
+            raise ServerError(message, ServerExitCode.CONFIG)
         if min(self.changelog_bytes, self.changelog_keep_s, self.mirror_retention_s) < 0:
-            wrong = "changelog_bytes, changelog_keep_s and mirror_retention_s must not be negative"
-            raise ServerError(wrong, ServerExitCode.CONFIG)
+            message = "changelog_bytes, changelog_keep_s and mirror_retention_s must not be negative"
+            raise ServerError(message, ServerExitCode.CONFIG)
         if self.log_segment_bytes < LOG_SEGMENT_MIN:
             raise ServerError(f"log_segment_bytes must be at least {LOG_SEGMENT_MIN}", ServerExitCode.CONFIG)
 

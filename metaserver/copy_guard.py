@@ -31,22 +31,23 @@ _STATX: Final = struct.Struct("=I76xqI164x")  # of struct statx: stx_mask, and t
 
 
 def is_copy(directory: Path) -> bool:
-    """Whether the directory is a copy that nobody has confirmed. A malformed record counts as one. Raises OSError."""
+    """Return whether the directory is an unconfirmed copy. A malformed guard file counts as a copy. Raises OSError."""
     try:
         with open(directory / FILE_NAME, "rb") as file:
-            text, born_ns, inode = file.read(_SIZE_MAX), _birth_ns(file.fileno()), os.fstat(file.fileno()).st_ino
+            text = file.read(_SIZE_MAX)
+            born_ns, inode = _birth_ns(file.fileno()), os.fstat(file.fileno()).st_ino
     except FileNotFoundError:
         return False
     try:
         recorded_ns, recorded_inode = map(int, text.split())
     except ValueError:
         return True
-    # Inode numbers are the second choice: some file systems change them, and a copy on a new disk can get the same one.
+    # The inode number is only a fallback: some file systems renumber inodes, and a copy on a new disk can get the same number.
     return born_ns != recorded_ns if born_ns and recorded_ns else inode != recorded_inode
 
 
 def protect(directory: Path) -> None:
-    """Create the file durably, unless it exists. Raises OSError."""
+    """Create the guard file durably, unless it exists. Raises OSError."""
     if (directory / FILE_NAME).exists():
         return
     draft = directory / f"{FILE_NAME}.new"
@@ -60,8 +61,11 @@ def protect(directory: Path) -> None:
 
 
 def refusal(directory: Path, remove: str = "", *, danger: str = _SERVER_DANGER) -> str:
-    """Say why this copy is refused, and what to do. `remove`: the command that deletes the file, if a plain `rm` cannot.
-    `danger`: a sentence about what would go wrong."""
+    """Return the error message that explains why this copy is refused, and what to do.
+
+    `remove` is the command that deletes the guard file, if a plain `rm` cannot. `danger` is a sentence about what would go
+    wrong.
+    """
     remove = remove or shlex.join(["rm", os.fspath(directory.absolute() / FILE_NAME)])
     return (
         f"{directory} is a copy of a data directory. {danger}. If it replaces the original, make sure that the original "
@@ -70,11 +74,11 @@ def refusal(directory: Path, remove: str = "", *, danger: str = _SERVER_DANGER) 
 
 
 def _birth_ns(fd: int) -> int:
-    """The birth time of an open file; 0 if the file system or the C library does not tell."""
-    found = ctypes.create_string_buffer(_STATX.size)
+    """Return the birth time of an open file, or 0 if the file system or the C library does not provide it."""
+    buffer = ctypes.create_string_buffer(_STATX.size)
     try:
-        libc.call("statx", fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, found)
-    except (OSError, AttributeError):  # the latter: an old musl has no such function
+        libc.call("statx", fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer)
+    except (OSError, AttributeError):  # old versions of musl have no statx()
         return 0
-    mask, seconds, nanoseconds = _STATX.unpack(found.raw)
+    mask, seconds, nanoseconds = _STATX.unpack(buffer.raw)
     return int(seconds * 1_000_000_000 + nanoseconds) if mask & _STATX_BTIME else 0

@@ -11,9 +11,11 @@ class MetaserverError(Exception):
 
 
 class AdminError(MetaserverError):
-    """An administrative call was refused. The message is complete.
-    `reason`: for programs, see docs/internals/client-protocol.md. `trailers`: data
-    for programs beyond errno and reason."""
+    """An administrative call was refused. The message can be shown to the user as it is.
+
+    `reason` is a machine-readable code (docs/internals/client-protocol.md). `trailers` are further machine-readable details, as
+    key-value pairs.
+    """
 
     def __init__(self, errno: int, reason: str, message: str, trailers: tuple[tuple[str, str], ...] = ()) -> None:
         super().__init__(message)

@@ -1,12 +1,13 @@
 """The two times of a node (docs/concepts/clocks.md). Every log entry carries both.
 
-- The *time of day* follows the node's clock, also when that is wrong. Files get it. Nothing is deleted by it.
+- The *time of day* follows the node's clock, even if that is wrong. It is used for file timestamps, and never to decide when
+  something is deleted.
 - The *steady time* is the log's own. It begins at the time of day of the first entry, and then advances with the leaders'
   monotonic clocks alone. So it never jumps, never runs backwards, and stands still while the cluster is down. Whatever the
   cluster keeps for a period is stamped with it and expires by it.
 
-Grants, tokens and certificates end at a date, which only the time of day can tell. After a jump nobody knows which side of it
-was right, so for DOUBT_NS a credential that is valid on either side is accepted.
+Grants, tokens and certificates expire on a date, so they must be checked against the time of day. After a clock jump, it is
+unknown whether the old or the new time is right. For DOUBT_NS, a credential that is valid at either time is therefore accepted.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ DOUBT_NS: Final = 3600 * 10**9
 
 
 class NodeTime:
-    """A node's clocks, in nanoseconds since the epoch. `logged_ns`: the steady time of the last applied entry, or 0."""
+    """A node's clocks, in nanoseconds since the epoch. `logged_ns` returns the steady time of the last applied entry, or 0."""
 
     def __init__(
         self,
@@ -36,18 +37,18 @@ class NodeTime:
         self.clock_ns: Final = clock_ns
         self._logged_ns = logged_ns
         self._monotonic_ns = monotonic_ns
-        self._wall_ns = 0  # the last one given out
-        self.seen_ns = 0  # the last steady time given out; other threads may read it
-        # How far the steady time, the clock, and the clock before its jumps are ahead of the monotonic clock.
+        self._wall_ns = 0  # the last time of day returned
+        self.seen_ns = 0  # the last steady time returned; other threads may read it
+        # Offsets from the monotonic clock: of the steady time, of the system clock, and of the system clock before it jumped.
         self._steady_ahead_ns: int | None = None
         self._ahead_ns = self._former_ahead_ns = clock_ns() - monotonic_ns()
         self._jump_ns = self._doubt_ends_ns = 0
 
     def steady_ns(self) -> int:
-        """The steady time. An entry was stamped before it was applied, so this is never too late."""
+        """Return the steady time. It never runs ahead of the log's, because an entry is stamped before it is applied."""
         logged_ns, now_ns = self._logged_ns(), self._monotonic_ns()
         if not logged_ns and self._steady_ahead_ns is None:
-            return max(self.clock_ns(), 1)  # not kept: another node may write the first entry
+            return max(self.clock_ns(), 1)  # not remembered, because another node may write the first entry
         if self._steady_ahead_ns is None or now_ns + self._steady_ahead_ns < logged_ns:
             self._steady_ahead_ns = logged_ns - now_ns
         self.seen_ns = now_ns + self._steady_ahead_ns
@@ -59,48 +60,55 @@ class NodeTime:
         return self._wall_ns
 
     def continue_from(self, wall_ns: int) -> None:
-        """Continue from the last entry's time of day, after an election. If this node's clock is far off, that is a jump."""
-        now_ns, self._wall_ns = self._watch_clock(), wall_ns
-        theirs_ns = wall_ns + self.steady_ns() - self._logged_ns() - now_ns
-        if now_ns >= self._doubt_ends_ns and abs(theirs_ns - self._ahead_ns) > JUMP_NS:
-            self._former_ahead_ns, self._doubt_ends_ns = theirs_ns, now_ns + DOUBT_NS
+        """Continue from the last entry's time of day after an election. A large clock difference counts as a jump."""
+        now_ns = self._watch_clock()
+        self._wall_ns = wall_ns
+        log_ahead_ns = wall_ns + self.steady_ns() - self._logged_ns() - now_ns
+        if now_ns >= self._doubt_ends_ns and abs(log_ahead_ns - self._ahead_ns) > JUMP_NS:
+            self._former_ahead_ns, self._doubt_ends_ns = log_ahead_ns, now_ns + DOUBT_NS
 
     def shift_s(self) -> int:
         """How far the time of day is ahead of the steady time."""
         return round((self.clock_ns() - self.steady_ns()) / 1e9)
 
     def shown_ns(self, steady_ns: int) -> int:
-        """A steady time as a time of day, too late by the downtime since then. 0 stays 0."""
+        """Convert a steady time to a time of day for display. 0 stays 0.
+
+        The result is too late by however long the cluster has been down since then.
+        """
         return steady_ns and steady_ns + self.shift_s() * 10**9
 
     async def run(self) -> None:
-        """Read both times every second. So a follower knows the steady time when it is elected, however old the last entry."""
+        """Read both times every second, so that a newly elected node knows the steady time even if the last entry is old."""
         while True:
             self.steady_ns()
             self._watch_clock()
             await asyncio.sleep(1.0)
 
     def jump_s(self) -> int:
-        """The seconds by which the clock last jumped ahead, or back if negative; 0 if it has not within DOUBT_NS."""
+        """Return the size of the last clock jump in seconds (negative if backwards), or 0 if there was none within DOUBT_NS."""
         self._watch_clock()
         return round(self._jump_ns / 1e9)
 
     def earliest_s(self) -> float:
-        """The time of day in seconds; while a jump is in doubt, on its earlier side. A former clock that was behind even the
-        steady time was wrong."""
+        """Return the time of day in seconds. After a recent clock jump, return the earlier of the old and the new time.
+
+        An old time that is behind even the steady time must be wrong, so the steady time is used in its place.
+        """
         now_ns = self._watch_clock()
         return min(now_ns + self._ahead_ns, max(now_ns + self._former_ahead_ns, self.seen_ns)) / 1e9
 
     def latest_s(self) -> float:
-        """The time of day in seconds; while a jump is in doubt, on its later side."""
+        """Return the time of day in seconds. After a recent clock jump, return the later of the old and the new time."""
         return (self._watch_clock() + max(self._ahead_ns, self._former_ahead_ns)) / 1e9
 
     def _watch_clock(self) -> int:
-        """Notice a jump. Returns the monotonic time."""
+        """Check for a clock jump, and return the monotonic time."""
         before_ns, read_ns, now_ns = self._monotonic_ns(), self.clock_ns(), self._monotonic_ns()
         if now_ns - before_ns > JUMP_NS // 2:  # the process was stopped between the readings
             return now_ns
-        moved_ns, self._ahead_ns = read_ns - now_ns - self._ahead_ns, read_ns - now_ns
+        moved_ns = read_ns - now_ns - self._ahead_ns
+        self._ahead_ns = read_ns - now_ns
         if abs(moved_ns) > JUMP_NS:
             self._jump_ns, self._doubt_ends_ns = moved_ns, now_ns + DOUBT_NS
             _log.warning("the clock of this node has jumped; check its time service", seconds=round(moved_ns / 1e9))

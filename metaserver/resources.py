@@ -1,4 +1,4 @@
-"""What a server has from its start to its end, and lends to each leadership and to the admin services."""
+"""The resources that live as long as the server, and are shared by each leadership and the admin services."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class ServerResources:
     members: Callable[[], Sequence[Member]] = lambda: ()
     cluster_id: Callable[[], str] = lambda: ""
     changelog: Changelog | None = None
-    syncs: Callable[[], Durations] = Durations  # of the log, since the start
+    syncs: Callable[[], Durations] = Durations  # the durations of log syncs since startup
     totals: NodeTotals = field(default_factory=NodeTotals)
     stalls: Stalls = field(default_factory=Stalls)
     vitals: Vitals = field(default_factory=Vitals)
@@ -57,11 +57,11 @@ class ServerResources:
         return self.changelog.last.index if self.changelog is not None else 0
 
     def position(self) -> int:
-        """The index of the changelog's newest record. Readers get the record at once, because a mirror waits for it."""
+        """Return the index of the changelog's newest record, and send it to readers at once, because a mirror is waiting."""
         return self.changelog.hurry() if self.changelog is not None else 0
 
     def cutoffs(self, volume: int) -> Cutoffs:
-        """The present clock of a volume, by which policies judge the ages of files."""
+        """Return a volume's current cutoffs, against which policies compare the ages of files."""
         return cutoffs(self.store, volume, self.time.steady_ns(), self.time.wall_ns())
 
     def own_admin(self) -> str:

@@ -83,8 +83,8 @@ Metrics = Callable[["Server"], contextlib.AbstractAsyncContextManager[object]]
 
 _log = get_logger(__name__)
 
-#: How long the event loop may keep the interpreter lock from a thread that has finished a sync. Python's default, 5 ms, is
-#: several syncs.
+#: How long the event loop may hold the GIL while a thread that has finished a sync waits for it. Python's default, 5 ms, is as
+#: long as several syncs.
 SWITCH_INTERVAL_S: Final = 0.0005
 #: Python's middle generation must stay small: with thousands of mounts, its collection stopped the node for 0.4 s.
 #: A full collection takes longer still, so only about one in a thousand is full.
@@ -104,18 +104,18 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
             advice = "remove it from the cluster, and add it again with an empty directory"
             return ServerError(f"this node must not continue: {error}; {advice}", ServerExitCode.CORRUPT)
         case StoreBusy():
-            end = f"stop it with: keelfs down {shlex.quote(os.fspath(config.data_dir))}"
-            return ServerError(f"a server runs there already: {error}; {end}", ServerExitCode.DATA)
+            advice = f"stop it with: keelfs down {shlex.quote(os.fspath(config.data_dir))}"
+            return ServerError(f"a server runs there already: {error}; {advice}", ServerExitCode.DATA)
         case StoreError() | PermissionError() if os.strerror(errno.EACCES) in str(error):
-            why = f"{error.filename or config.data_dir}: {error.strerror}" if isinstance(error, OSError) else error
+            reason = f"{error.filename or config.data_dir}: {error.strerror}" if isinstance(error, OSError) else error
             chown = f"chown -R {os.geteuid()} {shlex.quote(os.fspath(config.data_dir))}"
             advice = f"if root has left files there, run as root: {chown}"
-            return ServerError(f"the data directory cannot be used: {why}; {advice}", ServerExitCode.DATA)
+            return ServerError(f"the data directory cannot be used: {reason}; {advice}", ServerExitCode.DATA)
         case StoreError() | Refused():
             return ServerError(f"the data directory cannot be used: {error}", ServerExitCode.DATA)
         case OSError() if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
-            where = config.peer_listen
-            return ServerError(f"cannot listen on {where} (--peer): {error.strerror or error}", ServerExitCode.ADDRESS)
+            address = config.peer_listen
+            return ServerError(f"cannot listen on {address} (--peer): {error.strerror or error}", ServerExitCode.ADDRESS)
         case OSError() if error.errno in (errno.EBUSY, errno.EAGAIN):
             return ServerError(f"the data directory {config.data_dir} is in use by another server", ServerExitCode.DATA)
         case OSError():
@@ -210,7 +210,7 @@ class Server:
         return store
 
     def _check_original(self) -> None:
-        """Check that the data directory is no copy, and let its own copies be recognized. Raises ServerError, OSError."""
+        """Refuse a copied data directory, and create the guard file that reveals future copies. Raises ServerError, OSError."""
         directory = self.config.data_dir
         if self.config.group != catalog.FIRST:
             return
@@ -223,15 +223,15 @@ class Server:
         if not config.changelog_bytes:
             return None
         directory = str(config.data_dir / "changelog")
-        made = Changelog(
+        changelog = Changelog(
             RealDisk(),
             directory,
             bytes_max=config.changelog_bytes,
             keep_s=config.changelog_keep_s,
             clock_ns=lambda: self._time.seen_ns,
         )
-        made.open(Point(store.index_applied, store.digest), reads.sessions(store))
-        return made
+        changelog.open(Point(store.index_applied, store.digest), reads.sessions(store))
+        return changelog
 
     def _resources(self) -> ServerResources:
         return ServerResources(
@@ -264,7 +264,9 @@ class Server:
         self._recovered = True
         self._prefetcher.start()
         is_single = self._replicator.membership.is_single
-        if is_single:  # it needs no other node, so nobody has to see a state that lacks acknowledged changes
+        # A single server can replay its log without other nodes. Wait for that, so that no caller sees a state that lacks
+        # acknowledged changes.
+        if is_single:
             await self._replicator.replayed()
         self._check_membership()
         self._check_group()
@@ -274,7 +276,8 @@ class Server:
             self._history.load()
             self._start_task(self._history.run, "usage history")
         self._leadership.open()
-        # Only a single server may await anything since the replicator's start: another node would miss its election.
+        # Except on a single server, there must be no await between the replicator's start and this line. Otherwise the node
+        # could be elected before the callback is set, and would miss its own election.
         self._replicator.on_leading = self._leadership.switch
         if is_single:
             self._leadership.switch(True)
@@ -284,14 +287,14 @@ class Server:
         self._start_task(self._watch_log, "log")
         self._start_task(partial(space.make_room, self.resources), "disk space")
         self._start_task(self._time.run, "time")
-        self._start_task(self._take_vitals, "vitals")
+        self._start_task(self._sample_vitals, "vitals")
         self._start_task(self._watch_health, "health")
         self._start_task(partial(stall_notices.run, self.resources.stalls, self.config, self._members), "stalls")
         if self.config.verify_interval_s:
             self._start_task(self._verification.run, "self-verification")
         if self.config.dashboard_command:
             self._start_task(partial(dashboard_process.supervise, self.config, ready.admin), "dashboard")
-        await self._tell_health()
+        await self._report_health()
         _log.info("serving", listen=ready.listen, admin=ready.admin, data=str(self.config.data_dir))
         return ready
 
@@ -307,17 +310,17 @@ class Server:
                 raise ServerError(
                     f"{config.data_dir} is node {member.name!r} of its cluster, not {config.name!r}", ServerExitCode.CONFIG
                 )
-            told = config.advertise_client or self._ready.listen
-            if member.client != told:
+            advertised = config.advertise_client or self._ready.listen
+            if member.client != advertised:
                 advice = "if `keelfs status` does not show the new one soon, run `keelfs cluster reconnect` with all nodes"
-                _log.warning(f"the cluster knows this node at another address; {advice}", known=member.client, own=told)
+                _log.warning(f"the cluster knows this node at another address; {advice}", known=member.client, own=advertised)
 
     def _check_group(self) -> None:
         """Check that the state is that of the configured Raft group, or a new one. Raises ServerError."""
         config = self.config
         if (catalog.exists(self.store) or self.store.get(keys.NEXT_VOLUME)) and catalog.own_group(self.store) != config.group:
-            why = f"{config.data_dir} holds Raft group {catalog.own_group(self.store)}, not {config.group}"
-            raise ServerError(f"{why}; start the server on the node's own data directory", ServerExitCode.CONFIG)
+            problem = f"{config.data_dir} holds Raft group {catalog.own_group(self.store)}, not {config.group}"
+            raise ServerError(f"{problem}; start the server on the node's own data directory", ServerExitCode.CONFIG)
 
     async def wait(self) -> None:
         """Return when the server is asked to stop. Raises ServerError when it cannot continue."""
@@ -336,7 +339,7 @@ class Server:
         await self._health.stop()
         await self._tasks.close()
         if self._recovered and not failed:
-            self._replicator.abstain()  # the next leader may stop as well, and hand over to this node
+            self._replicator.abstain()  # otherwise the next leader, if it stops too, could hand over to this node
             await self._hand_over()
             await self._drain_writes()
         self._leadership.close()
@@ -381,16 +384,18 @@ class Server:
     def _node_names(self) -> list[str]:
         """The names in the certificates of this cluster's nodes."""
         members = self._replicator.membership.members if self._recovered else ()
-        names = [member.name for member in members if member.peer]  # no certificate stands for a single server
+        names = [member.name for member in members if member.peer]  # a single server's name is in no certificate
         if self.config.group != catalog.FIRST and mirror.find(self.store) is not None:
             names += mirror_nodes.read(self.config.data_dir)
         elif self.config.group != catalog.FIRST:
-            names += first.nodes if (first := catalog.group(self.store, catalog.FIRST)) is not None else ()
+            first_group = catalog.group(self.store, catalog.FIRST)
+            if first_group is not None:
+                names += first_group.nodes
         if self.config.tls is None:
             return names
         from keelfs.tls.contexts import contexts_of
 
-        return names + [one.name for one in contexts_of(self.config.tls).speaks_for]
+        return names + [principal.name for principal in contexts_of(self.config.tls).speaks_for]
 
     def _members(self) -> Sequence[Member]:
         """The nodes of the cluster. The log does not record a single server's addresses, so they are filled in here."""
@@ -414,7 +419,7 @@ class Server:
     async def _watch_log(self) -> None:
         raise await asyncio.shield(self._replicator.failed)
 
-    async def _take_vitals(self) -> None:
+    async def _sample_vitals(self) -> None:
         await self.resources.vitals.run(self.config.data_dir, self._replicator)
 
     async def _watch_certificates(self) -> None:
@@ -429,9 +434,9 @@ class Server:
         while True:
             await wait_at_most(self._leadership.changed, health.INTERVAL_S)
             self._leadership.changed.clear()
-            await self._tell_health()
+            await self._report_health()
 
-    async def _tell_health(self) -> None:
+    async def _report_health(self) -> None:
         await self._health.tell(clients=self.leader_state is not None, admin=health.is_close(self._replicator.status()))
 
     def _on_marked(self, index: int, payload: bytes) -> None:

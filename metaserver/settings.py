@@ -1,13 +1,13 @@
-"""A volume's settings as an administrator gives them: validated, defaults filled in, in one canonical JSON text.
+"""Validates the volume settings that an administrator gives, fills in defaults, and encodes them as canonical JSON.
 
 store            where file data goes: file:///path or a bucket, such as s3://bucket[/prefix][?endpoint=...&...]; no secrets
 block_bytes      size of one object, a power of two
 inline_bytes     slices up to this size are kept in the metadata
 capacity_bytes   limit of the volume, 0 = none
-capacity_inodes  the same for inodes; 0 = as capacity_bytes implies
+capacity_inodes  limit on the number of inodes; 0 = derived from capacity_bytes
 acl              whether POSIX ACLs are in force
 backup_interval_s, backup_count   how often the volume gets an earlier backup (0 = never), and how many of these are kept
-trash_days       for how many days what is removed can be had back, 0 = not at all
+trash_days       for how many days removed files can be restored, 0 = no trash
 user_snapshots   how many snapshots each user other than root may create
 durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
 data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
@@ -15,9 +15,9 @@ compression, encryption   of objects (core/data/encoding.py). Both are absent if
 sources          prefixes of buckets whose objects may be read in place (core/data/sources.py); absent if there are none
 prices, write_classes   of storage classes (core/lifecycle/classes.py and new_data.py); absent until they are set
 
-store_lost names who has adopted the store, if anyone has (data/store_watch.py).
-The server adds `uuid`, which nobody gives: it tells a volume from another that had the same name, store and slice numbers,
-when a cluster is made anew. Who caches a volume's data keeps it under this.
+store_lost names the new owner if the store has been adopted (data/store_watch.py).
+The server adds `uuid`, which cannot be set. When a cluster is recreated, it distinguishes a volume from an earlier one with the
+same name, store and slice numbers. Caches use it as the key for a volume's data.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def _presigned_store(settings: dict[str, Any]) -> str:
 
 
 def store_to_sign_for(settings_json: str, changes_json: str) -> str:
-    """The store for which the server must be able to sign URLs because of these changes, or "". Raises SettingsError."""
+    """Return the store for which these changes require the server to sign URLs, or "". Raises SettingsError."""
     try:
         changes = json.loads(changes_json)
     except (ValueError, RecursionError):
@@ -189,46 +189,46 @@ _FIELDS: Final[dict[str, tuple[Any, Callable[[Any], Any]]]] = {
     "durability": ("async", _durability),
     "data_access": ("direct", _data_access),
 }
-_OF_CLASSES: Final = {"prices": prices_in, "write_classes": write_classes_in}
+_STORAGE_CLASS_CHECKS: Final = {"prices": prices_in, "write_classes": write_classes_in}
 
 
 def fill(settings_json: str, uuid: str) -> str:
-    """The complete settings of a new volume. Raises SettingsError."""
+    """Validate a new volume's settings, and return them as canonical JSON with all defaults. Raises SettingsError."""
     if len(settings_json) > SETTINGS_BYTES_MAX:
         raise SettingsError(f"settings of {len(settings_json)} characters; the limit is {SETTINGS_BYTES_MAX}")
     try:
-        given = json.loads(settings_json or "{}")
+        settings = json.loads(settings_json or "{}")
     except (ValueError, RecursionError) as error:
         raise SettingsError(f"settings are not JSON: {error}") from error
-    if not isinstance(given, dict):
+    if not isinstance(settings, dict):
         raise SettingsError("settings must be a JSON object")
-    known = [*_FIELDS, *sorted(encoding.SETTINGS), sources.SETTING, *_OF_CLASSES]
-    unknown = sorted(set(given) - set(known))
+    known_names = [*_FIELDS, *sorted(encoding.SETTINGS), sources.SETTING, *_STORAGE_CLASS_CHECKS]
+    unknown = sorted(set(settings) - set(known_names))
     if unknown:
-        raise SettingsError(f"unknown settings: {', '.join(unknown)[:200]}; known are {', '.join(known)}")
-    filled = {name: check(given.get(name, default)) for name, (default, check) in _FIELDS.items()}
+        raise SettingsError(f"unknown settings: {', '.join(unknown)[:200]}; known are {', '.join(known_names)}")
+    filled = {name: check(settings.get(name, default)) for name, (default, check) in _FIELDS.items()}
     _presigned_store(filled)
-    filled |= _optional(given)
-    if urls := _sources(given):
+    filled |= _optional(settings)
+    if urls := _sources(settings):
         filled[sources.SETTING] = [check_store(url) for url in urls]
     return json.dumps(filled | {"uuid": uuid}, sort_keys=True, separators=(",", ":"))
 
 
-def _optional(given: dict[str, Any]) -> dict[str, Any]:
+def _optional(settings: dict[str, Any]) -> dict[str, Any]:
     """Check and return the settings of encodings and storage classes, which have no defaults."""
     try:
-        found: dict[str, Any] = {name: check(given) for name, check in _OF_CLASSES.items() if name in given}
-        if "compression" in given:
-            found["compression"] = encoding.check_compression(given["compression"])
-        if "encryption" in given:
-            found |= {"encryption": encoding.check_encryption(given["encryption"]), "inline_bytes": 0}
+        optional: dict[str, Any] = {name: check(settings) for name, check in _STORAGE_CLASS_CHECKS.items() if name in settings}
+        if "compression" in settings:
+            optional["compression"] = encoding.check_compression(settings["compression"])
+        if "encryption" in settings:
+            optional |= {"encryption": encoding.check_encryption(settings["encryption"]), "inline_bytes": 0}
     except FsError as error:
         raise SettingsError(error.detail) from error
-    return found
+    return optional
 
 
 def encodings_in(settings_json: str) -> frozenset[str]:
-    """Which of `compression` and `encryption` these settings, or changes of settings, have. Neither if they are invalid."""
+    """Return which of `compression` and `encryption` occur in these settings or changes; neither if the JSON is invalid."""
     try:
         return encoding.SETTINGS.intersection(json.loads(settings_json).keys())
     except (ValueError, AttributeError, RecursionError):
@@ -236,25 +236,30 @@ def encodings_in(settings_json: str) -> frozenset[str]:
 
 
 def without_keys(settings_json: str) -> str:
-    """Redact the wrapped data keys, for logs: with a leaked volume key, those in an old log would outlast a rotation."""
+    """Redact the wrapped data keys for logging.
+
+    Otherwise a leaked volume key could still unwrap the keys in an old log after it has been rotated.
+    """
     return re.sub(r'"[0-9a-f]{80}"', '"..."', settings_json)
 
 
 def with_encoding_of(other_json: str, settings_json: str) -> str:
-    """The settings of a stored volume, with the `compression` and `encryption` of other settings. Newer keys stay."""
-    taken = {name: json.loads(other_json)[name] for name in encodings_in(other_json)}
-    own = json.loads(settings_json).get("encryption")
-    if own is not None and "encryption" in taken and own["serial"] > taken["encryption"]["serial"]:
-        del taken["encryption"]
-    return json.dumps(json.loads(settings_json) | taken) if taken else settings_json
+    """Return `settings_json` with the `compression` and `encryption` of `other_json`, but keep its own keys if they
+    are newer.
+    """
+    overrides = {name: json.loads(other_json)[name] for name in encodings_in(other_json)}
+    encryption = json.loads(settings_json).get("encryption")
+    if encryption is not None and "encryption" in overrides and encryption["serial"] > overrides["encryption"]["serial"]:
+        del overrides["encryption"]
+    return json.dumps(json.loads(settings_json) | overrides) if overrides else settings_json
 
 
 def store_since(settings_json: str) -> int:
-    """The first slice number that was allocated after a stored volume had got its present store."""
+    """Return the first slice number that was allocated after the volume switched to its current store."""
     return int(json.loads(settings_json).get("store_since", 0))
 
 
-@functools.lru_cache(maxsize=64)  # the leader asks before every lease
+@functools.lru_cache(maxsize=64)  # the leader checks this before it grants any lease
 def is_synchronous(settings_json: str) -> bool:
     """Whether a stored volume imposes `dirsync` or `sync` on its mounts."""
     return bool(json.loads(settings_json or "{}").get("durability", "async") != "async")
@@ -270,8 +275,8 @@ def is_presigned(settings_json: str) -> bool:
 
 
 def store_lost(settings_json: str) -> str:
-    """Who has adopted the store of a stored volume. Empty if nobody has, or the settings are damaged."""
-    if "store_lost" not in settings_json:  # a status asks this for each of thousands of volumes
+    """Return the new owner that has adopted a volume's store, or "" if there is none or the settings are damaged."""
+    if "store_lost" not in settings_json:  # avoids parsing, because a status call checks thousands of volumes
         return ""
     try:
         return str(json.loads(settings_json).get("store_lost", ""))

@@ -1,7 +1,7 @@
-"""Measures a node's disk, network and progress. These are only facts: keelfs/admin/node/health.py judges them.
+"""Measures a node's disk, network and progress. keelfs/admin/node/health.py evaluates the measurements.
 
-An idle node writes nothing, so it syncs a small file of its own to learn whether its disk works. The syncs of the log,
-which raft/fitness.py times, cannot show that, nor that an idle disk has recovered.
+An idle node writes nothing, so it syncs a small probe file to check that its disk works. The log syncs, which raft/fitness.py
+times, cannot show whether an idle disk has failed or recovered.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from keelfs.protos import admin_pb2
 from keelfs.raft.api import ClusterControl, LinkCounts, Replicator
 
 INTERVAL_S: Final = 2.0
-#: The samples that are kept. Together they must last longer than it takes to ask all nodes, of which some may be silent.
+#: How many samples are kept. They must span more time than it takes to query all nodes, including unresponsive ones.
 _SAMPLES: Final = 7
 
 
@@ -42,9 +42,11 @@ def _time_sync(path: Path) -> float:
 
 
 def link_evidence(samples: Sequence[LinkCounts | None]) -> admin_pb2.LinkEvidence:
-    """Sum up the samples of the connections to one node. None: there was no connection."""
-    steps = [(old, new) for old, new in pairwise(samples) if old and new and old.sent <= new.sent]  # a new one counts from 0
-    # TCP also resends what a busy machine acknowledges late. Such a packet arrives twice, so it counts as neither.
+    """Summarize the samples of the connections to one node. A sample is None if there was no connection."""
+    # A new connection counts from 0, so pairs in which the counter drops are skipped.
+    steps = [(old, new) for old, new in pairwise(samples) if old and new and old.sent <= new.sent]
+    # TCP also resends packets that a busy machine acknowledges late. Such a packet arrives twice, so it counts as neither lost
+    # nor duplicated.
     lost = sum((new.resent - old.resent) - (new.arrived_twice - old.arrived_twice) for old, new in steps)
     return admin_pb2.LinkEvidence(
         sent=sum(new.sent - old.sent for old, new in steps),

@@ -44,7 +44,7 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class Delegation:
-    """A mount of the path `mounted` acts for one of its users, within `limit`. `top`: the inode of the limit's directory."""
+    """A mount of the path `mounted` acts for one of its users, within `limit`. `top` is the inode of the limit's directory."""
 
     mounted: bytes
     limit: Grant
@@ -59,16 +59,16 @@ class RemoteCaller:
     address: str = ""  # its IP address
     expires_s: float = 0.0  # of its certificate or token, since the epoch; 0: never
     limit: Grant | None = None  # from a token or a mirror: the caller gets no more than this
-    mirror: RemoteCaller | None = None  # that relays its requests
+    mirror: RemoteCaller | None = None  # the mirror that relays its requests
     insecure: bool = False  # the server runs without TLS, so it cannot tell clients apart
     certificate: Verified | None = None  # its own, the one that signed its token, or its mirror's
-    issuer: str = ""  # of its token, if that is another name: it must be an administrator
-    dashboard: RemoteCaller | None = None  # that makes the call for this visitor
-    relay: RemoteCaller | None = None  # the follower that has passed its admin call on
-    looks_only: bool = False  # a visitor's login allows no actions
+    issuer: str = ""  # the token's issuer, if that is another name; it must then be an administrator
+    dashboard: RemoteCaller | None = None  # the dashboard that makes the call for this visitor
+    relay: RemoteCaller | None = None  # the follower that has relayed its admin call
+    looks_only: bool = False  # the visitor's login is read-only
     token: Token | None = None  # below a junction, `limit` is not the token's own
     delegation: Delegation | None = None
-    token_id: str = ""  # also of a token that only a mirror has seen
+    token_id: str = ""  # set even if only a mirror has seen the token
 
     @property
     def name(self) -> str:
@@ -101,5 +101,5 @@ def of_connection(transport: asyncio.BaseTransport) -> RemoteCaller:
     if principal is None:
         return RemoteCaller("", address)
     name = NODE + principal.name if principal.kind == "node" else principal.name
-    shown = verified.of_connection(transport.get_extra_info("ssl_object"))
-    return RemoteCaller(name, address, ssl.cert_time_to_seconds(certificate["notAfter"]), certificate=shown)
+    verified_cert = verified.of_connection(transport.get_extra_info("ssl_object"))
+    return RemoteCaller(name, address, ssl.cert_time_to_seconds(certificate["notAfter"]), certificate=verified_cert)

@@ -37,10 +37,11 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 
-#: Running a program reads it.
+#: The permissions that give access to a file's contents. EXEC is one, because running a program reads it.
 _CONTENTS: Final = (READ, EXEC)
 _PARENT: Final = (EXEC,)
-#: A hidden inode counts like a missing one, so that E2BIG does not tell them apart.
+#: The work charged for a refused inode. It is the same for hidden and missing inodes, so that E2BIG does not reveal which
+#: inodes exist.
 _REFUSED_WORK: Final = REACH // 16
 _V: Final = SetAttrValid
 _NOW: Final = int(_V.ATIME_NOW | _V.MTIME_NOW)
@@ -61,7 +62,7 @@ class Guard:
     subtree: Subtree
     session: int
     may_be_open: Callable[[int, int], bool]  # by session and inode
-    secret: bytes  # of this leadership, for `proof`
+    secret: bytes  # the HMAC key of `proof`; each leadership has its own
 
     @property
     def excludes_root(self) -> bool:
@@ -94,8 +95,11 @@ class Guard:
         return (not inode.is_dir and self.may_be_open(self.session, inode.ino)) or self.subtree.contains(inode)
 
     def require(self, ino: int, *masks: int) -> Inode | None:
-        """The inode, if it exists for this session and the grant's users have one of these permissions. None if only this
-        session can create it: the request that does so may be on its way. Raises FsError."""
+        """Return the inode if this session can see it and the grant's users have one of the permissions in `masks`.
+
+        Return None if the inode does not exist but its number is allocated to this session, whose create may still be in
+        flight. Otherwise raise FsError.
+        """
         inode = footprint.find(self.txn, ino)
         if inode is None:
             if inode_creation.is_allocated(self.txn, self.session, ino):
@@ -116,8 +120,11 @@ class Guard:
         return self.sees(inode) and self.permits(inode, _CONTENTS)
 
     def may_lease(self, inode: Inode) -> bool:
-        """Whether the mount may see all of the inode's records, and the server will accept every change that the mount
-        accepts. With a list of users, the two know different groups."""
+        """Return whether the mount may hold an exclusive lease on the inode.
+
+        The mount must be allowed to see all of the inode's records, and the server must accept every change that the mount
+        accepts. That fails for a grant with a list of users, because mount and server then use different groups.
+        """
         grant = self.grant
         return grant.mode is Mode.READ_WRITE and (grant.squash or not grant.users) and self.subtree.owns(inode)
 
@@ -131,16 +138,19 @@ class Guard:
         return uid, grant.groups[0] if grant.users and gid not in grant.groups else gid
 
     def proof(self, m: pb.CompactChunk) -> bytes:
-        """What the session gets when the leader has found that this compaction keeps the bytes (data/copy_check.py)."""
-        checked = self.session, m.ino, m.chunk, m.slice, list(m.pos), list(m.len), m.digest
-        return hmac.digest(self.secret, repr(checked).encode(), "sha256")
+        """Return the HMAC that proves that the leader has verified this compaction's copy (data/copy_check.py)."""
+        fields = self.session, m.ino, m.chunk, m.slice, list(m.pos), list(m.len), m.digest
+        return hmac.digest(self.secret, repr(fields).encode(), "sha256")
 
     def wrong_mode(self) -> Forbidden:
         """The error for a request that the grant's mode does not allow."""
         return Forbidden(errno.EROFS if self.grant.mode is Mode.READ_ONLY else errno.EPERM, f"the grant is {self.grant.mode}")
 
     def _hidden(self, inode: Inode) -> FsError:
-        """The error for a hidden inode. It counts as a refusal unless the inode was removed: honest mounts ask for those."""
+        """Return the error for a hidden inode.
+
+        It counts as a refusal unless the inode was removed, because well-behaved mounts also ask for removed inodes.
+        """
         error = gone(inode.ino)
         is_removed = not self.txn.is_read_only(inode.ino) and reads.is_removed(self.txn, inode)
         return error if is_removed else Forbidden(error.errno, error.detail)
@@ -176,7 +186,7 @@ def _is_truncation(m: pb.SetAttr) -> bool:
     return bool(m.valid & _V.SIZE) and m.valid & ~_TRUNCATE in (0, _V.MTIME | _V.MTIME_NOW)
 
 
-# --- what single requests need besides their inodes -------------------------------------------------------------------
+# --- additional checks for individual request kinds ---
 
 
 def _lookup(guard: Guard, m: pb.Lookup) -> None:
@@ -184,7 +194,7 @@ def _lookup(guard: Guard, m: pb.Lookup) -> None:
         raise FsError(errno.EINVAL, "a name holds no /")
     if m.name == b".." and m.parent == guard.subtree.top:
         m.name = b"."
-    m.first_chunk = m.first_chunk and not guard.grant.users  # as in a listing
+    m.first_chunk = m.first_chunk and not guard.grant.users  # as in `_readdir`
 
 
 def _resolve(guard: Guard, m: pb.ResolvePath) -> None:
@@ -231,7 +241,7 @@ def _getxattr(guard: Guard, m: pb.GetXattr) -> None:
 
 
 def _link(guard: Guard, m: pb.Link) -> None:
-    """Check a link: a file that is only open must not get a name inside again. The core decides about orphans."""
+    """Check a hard link. A file that is open but outside the grant must not be linked back in. The core checks orphans."""
     inode = guard.require(m.ino)
     if inode is None:
         return
@@ -265,8 +275,8 @@ def _create_snapshot(guard: Guard, _: object) -> None:
 
 
 def _change_snapshot(guard: Guard, m: pb.DeleteSnapshot | pb.HoldSnapshot) -> None:
-    one = catalog.by_number(guard.txn, guard.subtree.volume, m.number)
-    if one is None or not guard.subtree.shows(one):
+    snapshot = catalog.by_number(guard.txn, guard.subtree.volume, m.number)
+    if snapshot is None or not guard.subtree.shows(snapshot):
         raise FsError(errno.ENOENT, "there is no such snapshot")
     _create_snapshot(guard, m)
 
@@ -284,7 +294,7 @@ def _commit_slices(guard: Guard, m: pb.CommitSlices) -> None:
     if guard.grant.mode is Mode.APPEND_ONLY:
         m.extends, m.mtime_ns = True, 0
     elif guard.excludes_root and (inode := guard.require(m.ino)) is not None and inode.flags & APPEND:
-        m.extends = True  # the core trusts that a write comes through a descriptor from before the flag
+        m.extends = True  # the core would assume that the file was opened before the flag was set
 
 
 def _run(guard: Guard, m: pb.Run) -> None:
@@ -319,25 +329,31 @@ def _set_lock(guard: Guard, m: pb.SetLock) -> None:
 
 
 def _note_reads(guard: Guard, m: pb.NoteReads) -> None:
-    """Remove the files that the session may not read from the request, and access times that take too long to check."""
+    """Drop from the request the files that the session may not read, and any access times beyond the work limit."""
     if guard.grant.mode is Mode.READ_ONLY:
         m.ClearField("inodes")
     if not guard.subtree.is_whole and len(m.used) <= wire.READS_MAX:  # decoding refuses more
         m.used[:] = _readable(guard, m.used)
-    found, limit = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX]), guard.subtree.work + REACH
-    m.inodes[:] = [one.ino for one in found if guard.subtree.work <= limit and guard.may_read(one)]
+    inodes = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX])
+    limit = guard.subtree.work + REACH
+    m.inodes[:] = [inode.ino for inode in inodes if guard.subtree.work <= limit and guard.may_read(inode)]
 
 
 def _readable(guard: Guard, inodes: Iterable[int]) -> list[int]:
-    """The inodes that the session may read. E2BIG if they take too long to check: a dropped use could let a file expire."""
+    """Return the inodes that the session may read.
+
+    Raises E2BIG if they take too long to check, because silently dropping a read could let a policy expire a file that is in
+    use.
+    """
     readable, work = [], 0
     for ino in inodes:
         if work > REACH:
             raise FsError(errno.E2BIG, "the files take too long to check; report fewer at a time")
-        before, inode = guard.subtree.work, footprint.find(guard.txn, ino)
+        work_before = guard.subtree.work
+        inode = footprint.find(guard.txn, ino)
         if inode is not None and guard.may_read(inode):
             readable.append(ino)
-            work += guard.subtree.work - before
+            work += guard.subtree.work - work_before
         else:
             work += _REFUSED_WORK
     return readable
@@ -348,13 +364,16 @@ def _probe_store(guard: Guard, m: pb.ProbeStore) -> None:
 
 
 def _compact_chunk(guard: Guard, m: pb.CompactChunk) -> None:
-    """Check a compaction. Whoever may write must be able to make room in a chunk. With `fills`, the operation shows like any
-    other write. Where only appends are allowed, it needs a proof."""
+    """Check a compaction.
+
+    Any session that may write a file must be able to make room in its chunks. A compaction with `fills` is visible like any
+    other write, so write permission is enough. Where only appends are allowed, it needs a proof that it preserves the bytes.
+    """
     if m.proof:
         guard.require(m.ino, WRITE)
         if len(m.pos) + len(m.len) > 2 * wire.PLACES_MAX or not hmac.compare_digest(m.proof, guard.proof(m)):
             raise FsError(errno.EAGAIN, "this leader has not checked the copy; send check_copy again")
-        m.digests = b""  # nobody has checked them
+        m.digests = b""  # the leader has not verified the block digests
     elif guard.grant.mode is Mode.APPEND_ONLY:
         raise guard.wrong_mode()
     elif not m.fills:
@@ -380,7 +399,7 @@ def _rewrite(guard: Guard, ino: int) -> None:
         raise FsError(errno.EPERM, f"only its owner may compact inode {ino}")
 
 
-#: What requests need besides the permissions that they declare. Each raises FsError, or alters the message.
+#: Additional checks by request kind, beyond the declared permissions. Each may raise FsError or alter the message.
 _MORE: Final[dict[str, Callable[[Guard, Any], None]]] = {
     "lookup": _lookup,
     "resolve": _resolve,
@@ -406,8 +425,11 @@ _MORE: Final[dict[str, Callable[[Guard, Any], None]]] = {
 
 
 class RequestRule(NamedTuple):
-    """What a request needs. `inodes`: the fields that name inodes, each with the permissions of which one is needed; with none,
-    the inode only has to be inside."""
+    """The requirements of one kind of request.
+
+    `inodes` maps each field that names an inode to a tuple of permissions, of which one is needed. If the tuple is empty, the
+    inode only has to be inside the grant. `more` is an additional check.
+    """
 
     mode: Mode
     inodes: Mapping[str, tuple[int, ...]]

@@ -1,5 +1,7 @@
-"""The entries of the trash that a mount grant may list and restore: those removed from a directory that is inside the grant, or
-was until it was removed too. With a list of users, only theirs.
+"""The trash entries that a mount grant may list and restore.
+
+An entry qualifies if it was removed from a directory that is inside the grant, or was inside until it was removed too. If the
+grant lists users, one of them must own the entry.
 """
 
 from __future__ import annotations
@@ -20,14 +22,17 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
-#: A page ends after this many entries and directories, whoever they belong to: about 10 ms.
+#: A page ends after this many entries and directories have been read, including those of other grants: about 10 ms.
 PAGE: Final = 500
-#: An entry whose way to the grant's directory is longer counts as outside.
-_WAY_MAX: Final = DEPTH_MAX + 1
+#: An entry that was more levels than this below the grant's directory counts as outside.
+_LEVELS_MAX: Final = DEPTH_MAX + 1
 
 
 class OwnTrash:
-    """A grant's own entries of the trash, in one state. `subtree` None: the whole volume. `steps`: the directories read."""
+    """The trash entries that belong to a grant. An instance is valid only until the state changes.
+
+    A `subtree` of None stands for the whole volume. `steps` counts the directories that were read.
+    """
 
     def __init__(self, txn: ReadTxn, subtree: Subtree | None) -> None:
         self._txn = txn
@@ -36,25 +41,25 @@ class OwnTrash:
         self.steps = 0
 
     def contains(self, inode: Inode) -> bool:
-        """Whether the inode is such an entry."""
+        """Whether the inode is a trash entry that belongs to the grant."""
         subtree = self._subtree
         if subtree is None or not inode.flags & TRASHED:
             return bool(inode.flags & TRASHED)
         return inode.volume == subtree.volume and subtree.owns(inode) and self._was_inside(subtree, self._former_parent(inode))
 
     def _was_inside(self, subtree: Subtree, ino: int) -> bool:
-        way: list[int] = []
+        visited: list[int] = []
         while (inside := self._inside.get(ino)) is None:
-            way.append(ino)
+            visited.append(ino)
             inode = find(self._txn, ino)
-            if inode is None or len(way) > _WAY_MAX or not subtree.permits(inode, EXEC):
+            if inode is None or len(visited) > _LEVELS_MAX or not subtree.permits(inode, EXEC):
                 self._inside[ino] = False
             elif ino == subtree.top:
                 self._inside[ino] = True
             else:
                 ino = self._former_parent(inode)
-        self.steps += len(way)
-        self._inside |= dict.fromkeys(way, inside)
+        self.steps += len(visited)
+        self._inside |= dict.fromkeys(visited, inside)
         return inside
 
     def _former_parent(self, inode: Inode) -> int:
@@ -67,7 +72,7 @@ class OwnTrash:
         return trash.label_at(self._txn, inode, removal)
 
     def page(self, volume: int, after: int, uid: int, response: meta_pb2.Response) -> None:
-        """Answer a ListRemoved, with the entries of this owner; 0: of all."""
+        """Fill in one page of a ListRemoved response with the entries that `uid` owns, or with all entries if it is 0."""
         txn = self._txn
         response.eof = True
         for count, (turn, ino) in enumerate(islice(budgets.oldest(txn, keys.ledger(volume), after), PAGE), 1):

@@ -42,10 +42,10 @@ class Denied(MetaserverError):
 
 
 class DeniedToken(Denied):
-    """A trusted client has signed the token, but it is not valid now. `bearer` is only for the audit."""
+    """The token was signed by a trusted client, but is not currently valid. `bearer` is only for the audit log."""
 
-    def __init__(self, why: str, bearer: RemoteCaller) -> None:
-        super().__init__(why)
+    def __init__(self, message: str, bearer: RemoteCaller) -> None:
+        super().__init__(message)
         self.bearer = bearer
 
 
@@ -54,8 +54,11 @@ class Unauthenticated(DeniedToken):
 
 
 class Policy:
-    """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch;
-    after a jump of the clock, the earlier of the two times (node_time.py)."""
+    """Decides which grants apply to a caller. One instance lives as long as the server.
+
+    `own_nodes` returns the names of this cluster's nodes. `clock` returns seconds since the epoch; after a clock jump, it
+    returns the earlier of the two times (node_time.py).
+    """
 
     def __init__(
         self, txn: ReadTxn, config: ServerConfig, time: NodeTime, own_nodes: Callable[[], Collection[str]] = tuple
@@ -67,15 +70,15 @@ class Policy:
         self.clock: Final = time.earliest_s
         self.trust: Final = Trust(config.tls, time)
         self.refusals: Final[Counter[str]] = Counter()  # by name
-        self.suspended_grants: Final[set[Grant]] = set()  # this leader could not log their revocation
-        self.suspended_tokens: Final[set[str]] = set()  # likewise, by ID
+        self.suspended_grants: Final[set[Grant]] = set()  # revoked only in memory, because this leader could not log it
+        self.suspended_tokens: Final[set[str]] = set()  # the IDs of tokens that are revoked only in memory
         self._window = 0
-        self._logged: Counter[str] = Counter()  # in the window
+        self._logged: Counter[str] = Counter()  # log lines per name in the current window
 
     def verified(
         self, verify: Callable[[str, frozenset[bytes], str, float], RemoteCaller], text: str, address: str
     ) -> RemoteCaller:
-        """The caller that shows a token or a login. `verify` is from tokens.py. Raises Denied."""
+        """Verify a token or a login with `verify`, a function of tokens.py, and return its caller. Raises Denied."""
         now_s, later_s = self.clock(), self._time.latest_s()
         if later_s - now_s > JUMP_NS / 1e9:
             with contextlib.suppress(Denied):
@@ -86,12 +89,13 @@ class Policy:
         """The grants of a name that have not expired."""
         if name.startswith(NODE) and name.removeprefix(NODE) in self.own_nodes():
             return [Grant(name, Role.ADMIN)]
-        return [one for one in self._unrevoked(name) if not one.has_expired(self.clock())]
+        return [grant for grant in self._unrevoked(name) if not grant.has_expired(self.clock())]
 
     def _unrevoked(self, name: str) -> Sequence[Grant]:
-        has_grants = self._group == catalog.FIRST or catalog.exists(self._txn)  # a new Raft group waits for its copy of them
+        # A new Raft group has no grants until it receives its copy of the catalog.
+        has_grants = self._group == catalog.FIRST or catalog.exists(self._txn)
         stored = grant_table.of_name(self._txn, name) if has_grants else ()
-        return [one for one in stored if one not in self.suspended_grants] if self.suspended_grants else stored
+        return [grant for grant in stored if grant not in self.suspended_grants] if self.suspended_grants else stored
 
     def grants(self, caller: RemoteCaller) -> list[Grant]:
         """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
@@ -101,16 +105,20 @@ class Policy:
             return []
         if caller.dashboard is not None and not (self._is_unexpired(caller) and self.may_host(caller.dashboard)):
             return []
-        return [one for one in self.grants_of_name(caller.name) if one.admits(caller.address)]
+        return [grant for grant in self.grants_of_name(caller.name) if grant.admits(caller.address)]
 
     def call_grants(self, caller: RemoteCaller, volume: str = "") -> list[Grant]:
-        """The grants for a call of the admin port. A token, even an administrator's, has only what it could mount in the
-        volume, which is by default its own. Raises Denied if that is nothing."""
+        """Return the grants that apply to an admin call.
+
+        A token, even an administrator's, only gets the grants with which it could mount `volume` (by default the token's own
+        volume). Raises Denied if there are none.
+        """
         if (limit := caller.limit) is None:
             return self.grants(caller)
         if not self._is_unexpired(caller) or self._is_revoked(caller):
             raise Unauthenticated("the token has expired or was revoked; create a new one with `keelfs token create`", caller)
-        volume, narrowed = volume or limit.volume, []
+        volume = volume or limit.volume
+        narrowed = []
         places = {(volume, limit.path)} | {
             (grant.volume if volume == ALL_VOLUMES else volume, max(grant.path, limit.path, key=len))
             for grant in self.grants(caller)
@@ -120,7 +128,7 @@ class Policy:
             with contextlib.suppress(Denied):
                 narrowed.append(replace(self.mount_grant(caller, name, path), volume=name))
         if not narrowed:
-            self.mount_grant(caller, volume, limit.path)  # raises the reason
+            self.mount_grant(caller, volume, limit.path)  # raises Denied with the reason
         return [*dict.fromkeys(narrowed)]
 
     def is_own_node(self, caller: RemoteCaller) -> bool:
@@ -137,11 +145,13 @@ class Policy:
 
     def may_host(self, dashboard: RemoteCaller) -> bool:
         """Whether a caller may make calls for visitors."""
-        return any(one.role in (Role.ADMIN, Role.OPERATOR) for one in self.grants(dashboard))
+        return any(grant.role in (Role.ADMIN, Role.OPERATOR) for grant in self.grants(dashboard))
 
     def mount_grant(self, caller: RemoteCaller, volume: str, path: bytes) -> Grant:
-        """What the caller may do at a path of a volume. Of several grants, the one with the longest path applies; an
-        administrator may do everything. Raises Denied."""
+        """Return the caller's effective grant at a path of a volume. Raises Denied.
+
+        If several grants cover the path, the one with the longest path applies. An administrator may do everything.
+        """
         if caller.delegation is not None:
             mount, mounted = caller.as_mount(path)
             return _delegated(self.mount_grant(mount, volume, mounted), caller.delegation.limit, volume, path)
@@ -149,29 +159,32 @@ class Policy:
             self._require_issuer(caller)
         grant = covering_grant(self.grants(caller), volume, path)
         if grant is None:
-            raise Denied(self._why_not(caller, volume, path))
+            raise Denied(self._denial_message(caller, volume, path))
         if caller.mirror is not None and not (mode := self.mirror_mode(caller.mirror)).includes(grant.mode):
             grant = replace(grant, mode=mode)
         return grant if caller.limit is None else _limited(grant, caller.limit, caller.address, volume, path)
 
     def _require_issuer(self, caller: RemoteCaller) -> None:
-        """Raise Denied unless the issuer is an administrator at this address, or a stolen key's tokens would work anywhere."""
-        if not any(one.role is Role.ADMIN and one.admits(caller.address) for one in self.grants_of_name(caller.issuer)):
+        """Raise Denied unless the token's issuer is an administrator at the caller's address.
+
+        Without the address check, tokens that are signed with a stolen key would work from anywhere.
+        """
+        if not any(grant.role is Role.ADMIN and grant.admits(caller.address) for grant in self.grants_of_name(caller.issuer)):
             raise Denied(
                 f"{caller.issuer} has issued this token for {caller.name}, but is not an administrator at the address "
                 f"{caller.address}; get a token from an administrator, or from {caller.name}"
             )
 
     def mirror_mode(self, mirror: RemoteCaller) -> Mode:
-        """The most that a mirror may do for its clients. Raises Denied if the caller is not a mirror."""
-        for one in self.grants(mirror):  # sorted by role, so admin comes first
-            if one.role in (Role.ADMIN, Role.MIRROR) and mirror.limit is None:
-                return one.mode
+        """Return the most permissive mode that a mirror's clients can get. Raises Denied if the caller is not a mirror."""
+        for grant in self.grants(mirror):  # sorted by role, so admin comes first
+            if grant.role in (Role.ADMIN, Role.MIRROR) and mirror.limit is None:
+                return grant.mode
         raise Denied(
             f"{mirror.name or 'this client'} does not have the role mirror at the source; add it with `keelfs grant add`"
         )
 
-    def _why_not(self, caller: RemoteCaller, volume: str, path: bytes) -> str:
+    def _denial_message(self, caller: RemoteCaller, volume: str, path: bytes) -> str:
         if not caller.name:
             return (
                 "this client has shown neither a KeelFS certificate nor a token; give --tls-cert and --tls-key, or --token-file"
@@ -179,13 +192,15 @@ class Policy:
         if self._is_revoked(caller):
             return "the token was revoked; create a new one with `keelfs token create`"
         place = _place(volume, path)
-        for one in self._unrevoked(caller.name):
-            if one.covers(volume, path):
-                why = "has expired" if one.has_expired(self.clock()) else f"does not allow the address {caller.address}"
-                return f"the grant of {caller.name} for {place} {why}; an administrator can replace it with `keelfs grant add`"
+        for grant in self._unrevoked(caller.name):
+            if grant.covers(volume, path):
+                reason = "has expired" if grant.has_expired(self.clock()) else f"does not allow the address {caller.address}"
+                return (
+                    f"the grant of {caller.name} for {place} {reason}; an administrator can replace it with `keelfs grant add`"
+                )
         return f"{caller.name} has no grant for {place}; an administrator can add one with `keelfs grant add`"
 
-    def note_refusal(self, caller: RemoteCaller, request: str, why: str) -> None:
+    def note_refusal(self, caller: RemoteCaller, request: str, reason: str) -> None:
         """Count a refusal, and log it unless there have been too many in the last minute."""
         name = caller.name or UNKNOWN
         if name not in self.refusals and len(self.refusals) >= NAMES_COUNTED_MAX:
@@ -196,16 +211,16 @@ class Policy:
             self._logged.clear()
         if self._logged[name] < LINES_PER_NAME_MAX and self._logged.total() < LINES_MAX:
             self._logged[name] += 1
-            who = {"identity": caller.identity or UNKNOWN, "address": caller.address, "refusals": self.refusals[name]}
-            _log.warning("access denied", request=request, why=why, **who)
+            fields = {"identity": caller.identity or UNKNOWN, "address": caller.address, "refusals": self.refusals[name]}
+            _log.warning("access denied", request=request, why=reason, **fields)
 
 
 def covering_grant(grants: Sequence[Grant], volume: str, path: bytes) -> Grant | None:
-    """The mount grant that the grants of one name give at a path."""
-    if any(one.role is Role.ADMIN for one in grants):
+    """Return the most specific of one name's grants that covers a path, or None. An administrator gets the whole volume."""
+    if any(grant.role is Role.ADMIN for grant in grants):
         return Grant(grants[0].name, Role.MOUNT, volume, quotas=True)
-    covering = [one for one in grants if one.covers(volume, path)]
-    return max(covering, key=lambda one: (len(one.path), one.volume == volume), default=None)
+    covering = [grant for grant in grants if grant.covers(volume, path)]
+    return max(covering, key=lambda grant: (len(grant.path), grant.volume == volume), default=None)
 
 
 def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes) -> Grant:
@@ -232,7 +247,8 @@ def _delegated(grant: Grant, limit: Grant, volume: str, path: bytes) -> Grant:
         raise Denied("the path is outside the mount; name one below its mountpoint")
     if (narrowed := intersect(grant, limit)) is None:
         raise Denied("the mount's grant does not include your user, or any of your groups; ask an administrator")
-    # A system call must pass the kernel with the user's groups, and the guard with the grant's. Either can shut the user out.
+    # The kernel checks a system call with the user's groups, and the guard checks it with the grant's. A group from either set
+    # can deny access, so the dropped groups must still count for denials.
     dropped = {*grant.groups, *limit.groups} - {*narrowed.groups}
     return replace(narrowed, barring=tuple(sorted(dropped.union(narrowed.barring))))
 

@@ -1,12 +1,12 @@
-"""The part of a volume that a mount grant shows, and the permissions that its users have there.
+"""The part of a volume that a mount grant exposes, and the permissions that its users have there.
 
 Inode numbers are easy to guess. So an inode counts as inside only if the grant's users could reach it by name: it is below the
-grant's directory, and they may search every directory on the way (invariant A2). Of a file with thousands of names, only some
-are tried: those in directories that the grant's users have entered recently, then as many as one walk reaches.
+grant's directory, and they may search every directory on the way (invariant A2). If a file has thousands of hard links, only
+some are tried: first those in directories that the grant's users have entered recently, then others up to a work limit.
 
-A snapshot is where its directory is today, and has the permissions of its moment. If the directory was removed, the snapshot
-belongs to the grants that cover its recorded path, owned the directory, and whose own directory was above it then. So the next
-tenant of a path, who gets a new directory, inherits nothing.
+A snapshot is located where its directory is now, and has the permissions from when it was taken. If the directory was removed,
+the snapshot belongs to the grants that cover its recorded path, owned the directory, and whose own directory was above it then.
+So the next tenant of a path, who gets a new directory, inherits nothing.
 """
 
 from __future__ import annotations
@@ -28,27 +28,30 @@ from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.txn import ReadTxn
 
-#: More than one walk reads.
+#: The size of the `may_enter` cache. It exceeds the number of directories that a single walk reads.
 _REMEMBERED_MAX: Final = 4096
 _RECENT_MAX: Final = 1024
 #: A file with more names is first looked for in the directories that the grant's users have entered recently.
 _NAMES_FEW: Final = 16
 
 
-def is_left_at(txn: ReadTxn, one: Snapshot, path: bytes) -> bool:
-    """Whether a grant's path led to this snapshot's root until its directory was removed. Such a grant stays valid."""
-    fits = bool(one.path) and components(path) == [*components(one.path), namespace.NAME, one.name]
-    return fits and one.scope is Scope.USER and _is_removed(txn, one.directory)
+def is_left_at(txn: ReadTxn, snapshot: Snapshot, path: bytes) -> bool:
+    """Whether a grant's path resolved to this snapshot's root until its directory was removed. Such a grant stays valid."""
+    path_matches = bool(snapshot.path) and components(path) == [*components(snapshot.path), namespace.NAME, snapshot.name]
+    return path_matches and snapshot.scope is Scope.USER and _is_removed(txn, snapshot.directory)
 
 
 def _is_removed(txn: ReadTxn, directory: int) -> bool:
-    now = find(txn, directory)
-    return now is None or reads.is_removed(txn, now._replace(parent=now.ino))
+    inode = find(txn, directory)
+    return inode is None or reads.is_removed(txn, inode._replace(parent=inode.ino))
 
 
 class Subtree:
-    """What a grant on the directory `top` shows. `generation` must return a new number after any directory of the volume was
-    moved, removed or given other permissions. Without it, the object is valid for one state only."""
+    """The inodes that a grant on the directory `top` exposes.
+
+    `generation` must return a new number after any directory of the volume was moved, removed or given other permissions.
+    Without `generation`, the object is valid only until the state changes.
+    """
 
     def __init__(self, txn: ReadTxn, grant: Grant, top: Inode, generation: Callable[[], int] = int) -> None:
         self._txn = txn
@@ -61,8 +64,8 @@ class Subtree:
         self.is_whole: Final = not grant.path and not self._users
         self._generation = generation
         self._remembered_at = generation()
-        self._remembered: dict[int, bool] = {}  # the answers of `may_enter`
-        # Directories for which it was true, oldest first; they outlast a generation.
+        self._remembered: dict[int, bool] = {}  # cached results of `may_enter`
+        # Directories for which `may_enter` was true, oldest first. They are kept across generations.
         self._recent: BoundedMap[int, None] = BoundedMap(_RECENT_MAX)
         #: Counts the directories and names that were tried, so that a request with many inodes can limit its work.
         self.work = 0
@@ -74,7 +77,7 @@ class Subtree:
         if self.is_whole or inode.ino == self.top:
             return True
         if inode.parent:
-            return self.may_enter(inode.parent) or self._is_left_here(inode)
+            return self.may_enter(inode.parent) or self._is_leftover_snapshot(inode)
         limit = self.work + ancestors.REACH
         for parent in chain(self._recent_parents(inode), ancestors.parents_of(self._txn, inode)):
             if self.work > limit:
@@ -82,20 +85,20 @@ class Subtree:
             self.work += 1
             if self.may_enter(parent):
                 return True
-        return self._is_left_here(inode)
+        return self._is_leftover_snapshot(inode)
 
     def shows(self, snapshot: Snapshot) -> bool:
-        """Whether a snapshot is inside. The subtree must read through WithSnapshots."""
+        """Whether a snapshot is inside the subtree, whose transaction must be a WithSnapshots."""
         root = find(self._txn, namespace.root_of(snapshot))
         return root is not None and self.contains(root)
 
-    def _is_left_here(self, inode: Inode) -> bool:
+    def _is_leftover_snapshot(self, inode: Inode) -> bool:
         """Whether this is the root of a snapshot whose directory was inside, and has been removed."""
         slot, ino = namespace.split(inode.ino)
-        one = catalog.in_slot(self._txn, self.volume, slot) if slot else None
-        if one is None or one.directory != ino or one.scope is not Scope.USER or not self.owns(inode):
+        snapshot = catalog.in_slot(self._txn, self.volume, slot) if slot else None
+        if snapshot is None or snapshot.directory != ino or snapshot.scope is not Scope.USER or not self.owns(inode):
             return False
-        if self.top not in one.above or not one.path or components(one.path)[: len(self._path)] != self._path:
+        if self.top not in snapshot.above or not snapshot.path or components(snapshot.path)[: len(self._path)] != self._path:
             return False
         return _is_removed(self._txn, ino)
 
@@ -106,33 +109,33 @@ class Subtree:
                 yield ino
 
     def may_enter(self, ino: int) -> bool:
-        """Whether this is a directory inside, in which the grant's users can look up names."""
+        """Whether this is a directory inside the subtree in which the grant's users can look up names."""
         remembered = self._remembered
         if (generation := self._generation()) != self._remembered_at or len(remembered) >= _REMEMBERED_MAX:
             self._remembered_at = generation
             remembered.clear()
-        if not (remembered[ino] if ino in remembered else self._leads_to_top(ino)):
+        if not (remembered[ino] if ino in remembered else self._is_reachable(ino)):
             return False
         self._recent.put(ino, None)
         return True
 
-    def _leads_to_top(self, ino: int) -> bool:
-        """Walk up, and remember the answer for each directory on the way."""
-        passed: list[int] = []
-        while (leads := self._remembered.get(ino)) is None:
+    def _is_reachable(self, ino: int) -> bool:
+        """Walk up to check that the directory can be reached from `top`, and cache the result for each directory visited."""
+        visited: list[int] = []
+        while (reachable := self._remembered.get(ino)) is None:
             inode = find(self._txn, ino)
-            leads = inode is not None and inode.is_dir and self.permits(inode, EXEC)
+            reachable = inode is not None and inode.is_dir and self.permits(inode, EXEC)
             if inode is None:  # not remembered: it may be created soon
                 break
-            passed.append(ino)
-            if not leads or ino == self.top or self._is_left_here(inode):
+            visited.append(ino)
+            if not reachable or ino == self.top or self._is_leftover_snapshot(inode):
                 break
-            if len(passed) not in ancestors.LEVELS:
+            if len(visited) not in ancestors.LEVELS:
                 raise CorruptState(f"directory {ino} is its own ancestor")
             ino = inode.parent
-        self.work += len(passed)
-        self._remembered.update(dict.fromkeys(passed, leads))
-        return leads
+        self.work += len(visited)
+        self._remembered.update(dict.fromkeys(visited, reachable))
+        return reachable
 
     def permits(self, inode: Inode, mask: int) -> bool:
         """Whether one of the grant's users has these permissions. As in NFS, an owner has all: it could change the mode, and

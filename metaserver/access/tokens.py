@@ -5,7 +5,7 @@
               attached (optional): further volumes, which it covers whole and on the same terms, to cross junctions
               jti (optional): random, so that two tokens with the same terms can be revoked one by one
 
-A token proves only who has issued it. policy.py decides what it allows, from the grants of the moment. No error quotes a token.
+A token proves only who has issued it. policy.py decides what it allows, based on the current grants. No error quotes a token.
 
 A login, for a dashboard, has another audience, so neither kind works as the other.
 
@@ -45,7 +45,7 @@ from keelfs.tls.certificates import Principal, alternative_names, principals
 
 ALGORITHM: Final = "ES256"
 TYPE: Final = "keelfs+jwt"
-SKEW_S: Final = 60  # by which the issuer's clock may be ahead
+SKEW_S: Final = 60  # how far the issuer's clock may be ahead
 LABEL: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 ATTACHED_MAX: Final = 128  # each session keeps its token in memory
 _CHAIN_MAX: Final = 4
@@ -59,11 +59,11 @@ _Chain = tuple[x509.Certificate, ...]
 class _Kind(NamedTuple):
     audience: str
     claims: dict[str, type]
-    command: str  # that creates one
+    command: str  # the command that creates a token of this kind
     lifetime_max_h: int
 
-    def invalid(self, why: str) -> Denied:
-        return Denied(f"the token is not valid: {why}; create a new one with `{self.command}`")
+    def invalid(self, reason: str) -> Denied:
+        return Denied(f"the token is not valid: {reason}; create a new one with `{self.command}`")
 
 
 _TIMED: Final = {"aud": str, "nbf": int, "exp": int}
@@ -75,7 +75,7 @@ class _Signer(NamedTuple):
     chain: _Chain
     key: ec.EllipticCurvePublicKey
     issuers: tuple[Principal, ...]
-    certified_s: int  # when the first certificate expires
+    certified_s: int  # the earliest expiry in the chain
 
 
 class _Opened(NamedTuple):
@@ -85,7 +85,8 @@ class _Opened(NamedTuple):
     chain: tuple[x509.Certificate, ...]
 
 
-#: By the hash of their text, for as long as a caller has them. After a node's death, thousands are shown to the leader again.
+#: Parsed tokens by the hash of their text, cached while a caller refers to them. When a node dies, thousands of clients present
+#: their tokens to the leader again.
 _IN_USE: Final = weakref.WeakValueDictionary[bytes, Token]()
 
 
@@ -99,7 +100,9 @@ def create(
     attached: Sequence[str] = (),
 ) -> str:
     """Sign a token. Raises Denied if no server would accept it."""
-    claims = {"label": label, "limit": grants.to_fields(limit), **({"attached": [*attached]} if attached else {})}
+    claims: dict[str, Any] = {"label": label, "limit": grants.to_fields(limit)}
+    if attached:
+        claims["attached"] = [*attached]
     text = _sign(_MOUNT, claims | {"jti": secrets.token_hex(8)}, now_s, ttl_s, chain, key_pem)
     parse(text)
     return text
@@ -118,13 +121,17 @@ def parse(text: str) -> Token:
     if not LABEL.fullmatch(claims["label"]):
         raise _MOUNT.invalid("its label must be 1 to 64 letters, digits, '.', '_' and '-'")
     limit, attached = _limit(claims["limit"]), _attached(claims.get("attached", []))
-    # Without the signature, which a bearer can turn into another valid one.
+    # The ID excludes the signature. A bearer can derive another valid signature from it, and could otherwise evade a
+    # revocation.
     digest = hashlib.sha256(text.rpartition(".")[0].encode()).hexdigest()[:32]
     return Token(issuer, claims["label"], limit, claims["nbf"], expires_s, chain, attached, f"{issuer}/{digest}")
 
 
 def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float, *, volume: str) -> RemoteCaller:
-    """Who shows this token from `address` to mount `volume`. `authorities`: the trusted CAs, as DER. Raises Denied."""
+    """Verify a token that is presented from `address` to mount `volume`, and return its caller. Raises Denied.
+
+    `authorities` are the certificates of the trusted CAs, as DER.
+    """
     digest = hashlib.sha256(text[: TOKEN_BYTES_MAX + 1].encode()).digest()  # `parse` refuses a longer text
     token = _IN_USE[digest] = _IN_USE.get(digest) or parse(text)
     issuer = "" if token.issuer == token.limit.name else token.issuer
@@ -135,7 +142,7 @@ def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float,
 
 
 def bearer_of(policy: Policy, connected: RemoteCaller, text: str, volume: str) -> RemoteCaller:
-    """The caller that shows a token for a volume, or for the token's own if that is empty. Raises Denied."""
+    """Return the caller that presents a token for `volume` (if empty, the token's own volume). Raises Denied."""
     if connected.insecure:
         raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
     return policy.verified(functools.partial(verify, volume=volume), text, connected.address)
@@ -148,9 +155,11 @@ def verify_login(text: str, authorities: frozenset[bytes], address: str, now_s: 
     return _verified(_LOGIN, bearer, claims["nbf"], chain, authorities, now_s)
 
 
-def _sign(kind: _Kind, own: dict[str, Any], now_s: float, ttl_s: int, chain: Sequence[x509.Certificate], key_pem: bytes) -> str:
-    header = {"typ": TYPE, "x5c": [base64.b64encode(one.public_bytes(Encoding.DER)).decode() for one in chain]}
-    claims = {"aud": kind.audience, "nbf": int(now_s), "exp": int(now_s) + ttl_s, **own}
+def _sign(
+    kind: _Kind, extra_claims: dict[str, Any], now_s: float, ttl_s: int, chain: Sequence[x509.Certificate], key_pem: bytes
+) -> str:
+    header = {"typ": TYPE, "x5c": [base64.b64encode(cert.public_bytes(Encoding.DER)).decode() for cert in chain]}
+    claims = {"aud": kind.audience, "nbf": int(now_s), "exp": int(now_s) + ttl_s, **extra_claims}
     try:
         return jwt.encode(claims, key_pem, ALGORITHM, header)
     except (jwt.PyJWTError, ValueError, TypeError, UnsupportedAlgorithm) as error:
@@ -165,7 +174,7 @@ def _open(kind: _Kind, text: str) -> _Opened:
     try:
         chain, key, issuers, certified_s = _signer(text.partition(".")[0])
         claims = json.loads(jwt.PyJWS([ALGORITHM]).decode(text, key, [ALGORITHM]))  # `jwt.decode` would read the clock
-    except Exception as error:  # anybody can send these bytes, and the errors of the X.509 parser have no common base
+    except Exception as error:  # the input is untrusted, and the X.509 parser's errors have no common base class
         raise kind.invalid("it is damaged or altered, or not a KeelFS token") from error
     if len(issuers) != 1 or issuers[0].kind != "client":
         raise kind.invalid("it was not signed with a client certificate")
@@ -177,26 +186,26 @@ def _verified(
     kind: _Kind, bearer: RemoteCaller, starts_s: int, chain: _Chain, authorities: frozenset[bytes], now_s: float
 ) -> RemoteCaller:
     """Check the CA and the time, and return the bearer with its certificate."""
-    untimely = _untimely(kind, starts_s, bearer.expires_s, now_s)
+    time_error = _time_error(kind, starts_s, bearer.expires_s, now_s)
     try:
         certificate = _trusted(chain, authorities, int(now_s))
     except Exception as error:  # as in `_open`: the library decodes some fields only now
         untrusted = kind.invalid("this cluster does not trust the certificate of its issuer")
-        raise Denied(untimely) if untimely else untrusted from error
-    if untimely:
-        raise DeniedToken(untimely, RemoteCaller(bearer.identity, bearer.address))
+        raise Denied(time_error) if time_error else untrusted from error
+    if time_error:
+        raise DeniedToken(time_error, RemoteCaller(bearer.identity, bearer.address))
     return replace(bearer, certificate=certificate)
 
 
 @functools.lru_cache(maxsize=_ISSUERS_KEPT)
 def _trusted(chain: _Chain, authorities: frozenset[bytes], now_s: int) -> verified.Verified:
-    """Verify a chain. The result holds for this second, in which hundreds of tokens of one issuer may arrive."""
+    """Verify a certificate chain. The result is cached per second, in which hundreds of one issuer's tokens may arrive."""
     trusted = PolicyBuilder().store(Store(list(map(x509.load_der_x509_certificate, authorities)))).time(_time(now_s))
     trusted.build_client_verifier().verify(chain[0], list(chain[1:]))
     return verified.of_certificate(chain[0].public_bytes(Encoding.DER), authorities)
 
 
-def _untimely(kind: _Kind, starts_s: int, expires_s: float, now_s: float) -> str:
+def _time_error(kind: _Kind, starts_s: int, expires_s: float, now_s: float) -> str:
     if expires_s <= now_s:
         return f"the token expired on {_time(expires_s):%Y-%m-%d %H:%M:%S} UTC; create a new one with `{kind.command}`"
     if starts_s > now_s + SKEW_S:
@@ -206,20 +215,22 @@ def _untimely(kind: _Kind, starts_s: int, expires_s: float, now_s: float) -> str
 
 @functools.lru_cache(maxsize=_ISSUERS_KEPT)
 def _signer(encoded_header: str) -> _Signer:
-    """What a header claims. All tokens of one issuer have the same."""
+    """Parse the unverified signer from a token's header. All tokens of one issuer share a header, so the result is cached."""
     header = jwt.get_unverified_header(f"{encoded_header}..")
-    chain = tuple(x509.load_der_x509_certificate(base64.b64decode(one)) for one in header["x5c"][:_CHAIN_MAX])
+    chain = tuple(x509.load_der_x509_certificate(base64.b64decode(cert)) for cert in header["x5c"][:_CHAIN_MAX])
     key = chain[0].public_key()
     if header["typ"] != TYPE or not isinstance(key, ec.EllipticCurvePublicKey):
         raise jwt.InvalidTokenError
-    certified_s = min(int(one.not_valid_after_utc.timestamp()) for one in chain)
+    certified_s = min(int(cert.not_valid_after_utc.timestamp()) for cert in chain)
     return _Signer(chain, key, principals(alternative_names(chain[0])[1]), certified_s)
 
 
 def _require_claims(kind: _Kind, claims: Any) -> None:
     if isinstance(claims, dict) and type(claims.get("aud")) is str and claims["aud"] != kind.audience:
         raise kind.invalid("it is for another service")
-    if not isinstance(claims, dict) or any(type(claims.get(name)) is not wanted for name, wanted in kind.claims.items()):
+    if not isinstance(claims, dict) or any(
+        type(claims.get(name)) is not claim_type for name, claim_type in kind.claims.items()
+    ):
         raise kind.invalid(f"it needs the claims {', '.join(kind.claims)}")
     if not 0 < claims["nbf"] < claims["exp"] <= min(claims["nbf"] + 3600 * kind.lifetime_max_h, _TIME_MAX_S):
         raise kind.invalid(f"its lifetime must be between 1 s and {kind.lifetime_max_h} h")

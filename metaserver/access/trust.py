@@ -16,7 +16,7 @@ _log = get_logger(__name__)
 
 
 class Trust:
-    """The CAs that this node trusts. `files`: None without TLS. `clock`: seconds since the epoch."""
+    """The CAs that this node trusts. `files` is None without TLS. `clock` returns seconds since the epoch."""
 
     def __init__(self, files: TlsFiles | None, time: NodeTime) -> None:
         self._files = files
@@ -25,7 +25,7 @@ class Trust:
         self.standing: CertificateStatus | None = None
 
     def refresh(self) -> None:
-        """Notice renewed files, and warn if this node's certificate expires soon."""
+        """Pick up renewed TLS files, and warn if this node's certificate expires soon."""
         if self._files is None:
             return
         from keelfs.tls.contexts import contexts_of  # slow to import, and a server without TLS does not need it
@@ -41,10 +41,10 @@ class Trust:
 
     def accepts(self, certificate: Verified | None) -> bool:
         """Whether the certificate, if any, is unexpired and its CA is still trusted."""
-        if certificate is None or self._holds(certificate):
+        if certificate is None or self._is_valid(certificate):
             return True
         self.refresh()  # its CA may have been added within the last second
-        return self._holds(certificate)
+        return self._is_valid(certificate)
 
-    def _holds(self, certificate: Verified) -> bool:
+    def _is_valid(self, certificate: Verified) -> bool:
         return self.standing is not None and certificate.holds(self.standing.trusted, self.clock())

@@ -1,6 +1,6 @@
-"""Finds the claim of Kubernetes that a directory belongs to, so that views can name what users know.
+"""Finds the Kubernetes claim that a directory belongs to, so that reports can show a name that users know.
 
-The CSI controller marks the directory of each claim. Root in a mount can change a mark, so it serves only for display.
+The CSI controller marks the directory of each claim. Root in a mount can change a mark, so marks are used only for display.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 
-#: On a claim's directory: the name of its PersistentVolume, which is also that of its entry in the controller's catalog.
+#: The xattr on a claim's directory with the name of its PersistentVolume, which also names its entry in the controller's
+#: catalog.
 MARK: Final = b"trusted.keelfs.claim"
-#: Beside it: NAMESPACE/NAME of the claim for which it was created.
+#: The xattr with the NAMESPACE/NAME of the claim for which the directory was created.
 CLAIM_NAME: Final = b"trusted.keelfs.claim-name"
 _NAME: Final = rb"[a-z0-9][a-z0-9-]{0,62}"
 _FORMS: Final = {MARK: re.compile(_NAME), CLAIM_NAME: re.compile(_NAME + rb"/[a-z0-9][a-z0-9.-]{0,252}")}
@@ -25,7 +26,7 @@ _LEVELS_MAX: Final = 64
 
 
 class KubernetesMark(NamedTuple):
-    """The names of a claim in Kubernetes. What is unknown is ""."""
+    """The Kubernetes names of a claim. An unknown name is empty."""
 
     persistent_volume: str = ""
     claim: str = ""  # NAMESPACE/NAME
@@ -42,10 +43,10 @@ def marked(txn: ReadTxn, directory: int) -> KubernetesMark:
 
 
 def containing(txn: ReadTxn, directory: int) -> KubernetesMark:
-    """The mark of the claim that contains a directory. Claims do not nest, so a mark inside one is a copy."""
-    found = KubernetesMark()
-    with contextlib.suppress(CorruptState):  # it is gone, or damaged
+    """Return the mark of the claim that contains a directory. Claims do not nest, so the outermost mark applies."""
+    outermost = KubernetesMark()
+    with contextlib.suppress(CorruptState):  # the directory was removed, or is damaged
         for ino, _ in islice(quotas.above(txn, directory), _LEVELS_MAX):
             if (mark := marked(txn, ino)).persistent_volume:
-                found = mark
-    return found
+                outermost = mark
+    return outermost

@@ -24,12 +24,12 @@ from keelfs.metaserver.activity.sampler import Sampler
 
 FOLLOWED_MAX: Final = 8192
 FOLLOWED_PER_VOLUME_MAX: Final = 2048
-_LEVELS_MAX: Final = 32  # above a sampled directory
-_SAMPLES_MAX: Final = 4096  # in a slot; the sampler gives fewer
+_LEVELS_MAX: Final = 32  # how many levels are followed upwards from a sampled directory
+_SAMPLES_MAX: Final = 4096  # per slot; the sampler stays below this
 
 
 class Hot(NamedTuple):
-    """A busy directory. `changes` is an estimate for the window. `mounts`: how many sessions were seen making them."""
+    """A busy directory. `changes` is an estimate for the window, and `mounts` counts the sessions in the samples."""
 
     volume: int
     ino: int
@@ -38,7 +38,7 @@ class Hot(NamedTuple):
 
 
 class Growth(NamedTuple):
-    """How much more is below a directory than at the window's start. `bytes` and `inodes` may be negative."""
+    """The growth of a directory tree since the start of the window. `bytes` and `inodes` may be negative."""
 
     volume: int
     ino: int
@@ -64,8 +64,8 @@ def account(txn: ReadTxn, ino: int) -> KeptAccount | None:
     return None
 
 
-def _reading(held: KeptAccount) -> tuple[int, int]:
-    return held.bytes, held.files + held.dirs
+def _reading(usage: KeptAccount) -> tuple[int, int]:
+    return usage.bytes, usage.files + usage.dirs
 
 
 class Directories:
@@ -80,14 +80,15 @@ class Directories:
         self._counts: Counter[int] = Counter()  # of `_followed`, by volume
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
-        """Sample an applied entry. Only results count: a request may name a directory of another volume."""
-        for at, weight in self.sampler.pick(len(items)):
-            result = results[at]
+        """Sample an applied entry. Inodes come from the results, because a request may name a directory of another volume."""
+        for position, weight in self.sampler.pick(len(items)):
+            result = results[position]
             inode = result.parent2 or result.parent or result.inode
             if inode is None or result.again or result.parts:
                 continue
             ino = inode.ino if inode.is_dir else inode.parent
-            if ino and (session := items[at].session) and len(changes := self._changes[-1]) < _SAMPLES_MAX:
+            session, changes = items[position].session, self._changes[-1]
+            if ino and session and len(changes) < _SAMPLES_MAX:
                 changes[inode.volume, ino, session] += weight
             if result.inode is not None and result.inode.is_dir and result.inode.nlink:
                 ino = result.inode.ino  # a new directory is followed from the start
@@ -95,69 +96,72 @@ class Directories:
                 self._follow(inode.volume, ino)
 
     def _follow(self, volume: int, ino: int) -> None:
-        """Follow a directory and those above it. If there is too little room, the upper ones matter more."""
+        """Start following a directory and its ancestors. Near the limits, the upper directories take priority."""
         remaining = min(FOLLOWED_MAX - len(self._followed), FOLLOWED_PER_VOLUME_MAX - self._counts[volume])
         if remaining <= 0:
             return
         with contextlib.suppress(CorruptState):  # it is gone already, or damaged; an observer must not fail
-            new = takewhile(lambda one: one[0] not in self._followed, quotas.above(self._txn, ino))
-            for number, held in list(islice(new, _LEVELS_MAX))[-remaining:]:
-                self._followed[number] = _Followed(volume, deque([_reading(held)], self._slots))
+            unfollowed = takewhile(lambda ancestor: ancestor[0] not in self._followed, quotas.above(self._txn, ino))
+            for number, usage in list(islice(unfollowed, _LEVELS_MAX))[-remaining:]:
+                self._followed[number] = _Followed(volume, deque([_reading(usage)], self._slots))
                 self._counts[volume] += 1
 
     async def turn(self) -> None:
         """Begin a slot, and stop following directories that have not changed for a whole window."""
         self._changes.append(Counter())
-        above: set[int] = set()
+        parents: set[int] = set()
         idle = []
         async for ino, (_, readings) in paced(list(self._followed.items())):
-            if (held := account(self._txn, ino)) is not None:
-                readings.append(_reading(held))
-                above.add(held.parent)
-            if held is None or readings.count(readings[-1]) == self._slots:
+            if (usage := account(self._txn, ino)) is not None:
+                readings.append(_reading(usage))
+                parents.add(usage.parent)
+            if usage is None or readings.count(readings[-1]) == self._slots:
                 idle.append(ino)
         for ino in idle:
-            if ino not in above:  # `_follow` stops at the first followed directory
+            # Parents must stay: `_follow` stops at the first followed directory, and would not add its ancestors again.
+            if ino not in parents:
                 self._counts[self._followed.pop(ino).volume] -= 1
         self._counts = +self._counts
 
     async def hot(self, volume: int) -> list[Hot]:
-        """The directories that were changed lately, most changes first. `volume` 0: in all volumes."""
+        """Return the recently changed directories of `volume` (0 for all volumes), most changes first."""
         changes: Counter[tuple[int, int]] = Counter()
         sessions: defaultdict[int, set[int]] = defaultdict(set)
-        async for (of, ino, session), count in paced([one for slot in self._changes for one in slot.items()]):
-            if volume in (0, of):
-                changes[of, ino] += count
+        async for (volume_id, ino, session), count in paced([sample for slot in self._changes for sample in slot.items()]):
+            if volume in (0, volume_id):
+                changes[volume_id, ino] += count
                 sessions[ino].add(session)
-        return [Hot(of, ino, count, len(sessions[ino])) for (of, ino), count in changes.most_common()]
+        return [Hot(volume_id, ino, count, len(sessions[ino])) for (volume_id, ino), count in changes.most_common()]
 
     async def growing(self, volume: int) -> list[Growth]:
-        """The directories that explain the growth, fastest first. `volume` 0: in all volumes."""
-        found = []
-        async for ino, (of, readings) in paced(list(self._followed.items())):
-            if volume in (0, of) and (held := account(self._txn, ino)) is not None:
-                (size, inodes), (size_before, inodes_before) = _reading(held), readings[0]
-                found.append(Growth(of, ino, held.parent, size - size_before, inodes - inodes_before))
-        return sorted(explaining(found), key=lambda one: (one.bytes, one.inodes), reverse=True)
+        """Return the directories that account for the growth of `volume` (0 for all volumes), fastest first."""
+        growths = []
+        async for ino, (volume_id, readings) in paced(list(self._followed.items())):
+            if volume in (0, volume_id) and (usage := account(self._txn, ino)) is not None:
+                (size, inodes), (size_before, inodes_before) = _reading(usage), readings[0]
+                growths.append(Growth(volume_id, ino, usage.parent, size - size_before, inodes - inodes_before))
+        return sorted(explaining(growths), key=lambda growth: (growth.bytes, growth.inodes), reverse=True)
 
 
 def explaining(directories: Sequence[Growth]) -> Iterator[Growth]:
-    """The deepest directories that explain the growth. A directory is replaced by its subdirectories if one of them clearly
-    leads. If several grow alike, such as run7/shard*, their parent is the answer. A volume's root says nothing, so it counts
-    only for its own files."""
-    known = {one.ino for one in directories}
-    below: defaultdict[int, list[Growth]] = defaultdict(list)
-    for one in directories:
-        below[one.parent if one.parent in known else 0].append(one)
-    pending = below.pop(0, [])
+    """Yield the deepest directories that account for the growth.
+
+    A directory is replaced by its subdirectories if one of them clearly dominates. If several grow at similar rates, such as
+    run7/shard*, their parent is reported. A volume's root would be uninformative, so it is reported only for its own files.
+    """
+    inodes = {directory.ino for directory in directories}
+    by_parent: defaultdict[int, list[Growth]] = defaultdict(list)
+    for directory in directories:
+        by_parent[directory.parent if directory.parent in inodes else 0].append(directory)
+    pending = by_parent.pop(0, [])
     while pending:
-        one = pending.pop()
-        children = below.pop(one.ino, [])
+        directory = pending.pop()
+        children = by_parent.pop(directory.ino, [])
         weights = sorted([child.weight for child in children], reverse=True)
-        own = max(one.weight - sum(weights), 0)
+        own_weight = max(directory.weight - sum(weights), 0)
         first, second = (*weights, 0, 0)[:2]
-        one_leads = 2 * first >= own + sum(weights) and 2 * first >= 3 * max(second, own)
-        if one_leads or not one.parent or not one.weight:
+        child_dominates = 2 * first >= own_weight + sum(weights) and 2 * first >= 3 * max(second, own_weight)
+        if child_dominates or not directory.parent or not directory.weight:
             pending += children
-        if one.weight and not one_leads and (one.parent or own > first):
-            yield one
+        if directory.weight and not child_dominates and (directory.parent or own_weight > first):
+            yield directory

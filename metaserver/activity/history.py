@@ -4,7 +4,7 @@ The file `usage-history` in the data directory is a sequence of blocks, one for 
 
     "KUH1"   crc32 u32 (of the rest)   volume u64   created_ns i64   count u32   count x (time_s i64, bytes u64, inodes u64)
 
-A damaged block costs the history of its volume, and a file that cannot be written costs only its newest samples.
+A damaged block loses only the history of its volume. If the file cannot be written, only the newest samples are lost.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ SAMPLES_MAX: Final = 900  # of one volume; thinning leaves about 700
 TREND_S: Final = 86400
 
 _DAY_S: Final = 86400
-#: Up to this age, one sample is kept for each step.
+#: Pairs of (age, step) in seconds: up to each age, one sample is kept per step.
 _STEPS: Final = ((900, 10), (3 * 3600, 120), (2 * _DAY_S, 900), (31 * _DAY_S, 6 * 3600), (400 * _DAY_S, 2 * _DAY_S))
-_VOLUMES_PER_INTERVAL: Final = 2000  # more are sampled less often
+_VOLUMES_PER_INTERVAL: Final = 2000  # with more volumes, the interval grows
 _SAVE_S: Final = 60.0
 _SAVE_BYTES_PER_S: Final = 20_000  # a larger file is saved less often
 _FILE_BYTES_MAX: Final = 1 << 30
@@ -63,38 +63,46 @@ def unpacked(packed: bytes) -> list[UsageSample]:
 
 
 def with_sample(packed: bytes, new: UsageSample) -> bytes:
-    """Append to packed samples. Of a run of equal ones, only the first and the last are kept."""
+    """Return the packed samples with `new` appended. A run of equal samples is reduced to its first and last."""
     last = unpacked(packed[-2 * _SAMPLE.size :])
     if last and last[-1].time_s >= new.time_s:  # the same second, or a restart has lost some steady time
-        packed = b"".join([_SAMPLE.pack(*one) for one in unpacked(packed) if one.time_s < new.time_s])
+        packed = b"".join([_SAMPLE.pack(*sample) for sample in unpacked(packed) if sample.time_s < new.time_s])
     elif len(last) == 2 and last[0][1:] == last[1][1:] == new[1:]:
         packed = packed[: -_SAMPLE.size]
     if len(packed) >= SAMPLES_MAX * _SAMPLE.size:
-        packed = b"".join([_SAMPLE.pack(*one) for one in _thinned(unpacked(packed), new.time_s)])
+        packed = b"".join([_SAMPLE.pack(*sample) for sample in _thinned(unpacked(packed), new.time_s)])
     return packed + _SAMPLE.pack(*new)
 
 
 def _thinned(samples: Sequence[UsageSample], now_s: int) -> list[UsageSample]:
-    kept: dict[tuple[int, int], UsageSample] = {}
-    for one in samples:
-        if step_s := next((step_s for age_s, step_s in _STEPS if now_s - one.time_s <= age_s), 0):
-            kept.setdefault((step_s, one.time_s // step_s), one)
-    return list(kept.values())
+    by_step: dict[tuple[int, int], UsageSample] = {}
+    for sample in samples:
+        if step_s := next((step_s for age_s, step_s in _STEPS if now_s - sample.time_s <= age_s), 0):
+            by_step.setdefault((step_s, sample.time_s // step_s), sample)
+    return list(by_step.values())
 
 
 def since(samples: Sequence[UsageSample], start_s: int) -> list[UsageSample]:
-    """At most SHOWN_MAX samples from `start_s` on, with the newest. The one before them gives the usage at the start."""
-    before, found = [one for one in samples if one.time_s < start_s], [one for one in samples if one.time_s >= start_s]
-    if before and found and found[0].time_s > start_s:
-        found.insert(0, before[-1]._replace(time_s=start_s))
-    if len(found) <= SHOWN_MAX:
-        return found
-    first_s, span_s = found[0].time_s, max(found[-1].time_s - found[0].time_s, 1)
-    return [found[0], *{(one.time_s - first_s) * (SHOWN_MAX - 2) // span_s: one for one in found[1:]}.values()]
+    """Return at most SHOWN_MAX samples from `start_s` on, always including the newest.
+
+    The last sample before `start_s` supplies the usage at the start.
+    """
+    before = [sample for sample in samples if sample.time_s < start_s]
+    recent = [sample for sample in samples if sample.time_s >= start_s]
+    if before and recent and recent[0].time_s > start_s:
+        recent.insert(0, before[-1]._replace(time_s=start_s))
+    if len(recent) <= SHOWN_MAX:
+        return recent
+    first_s, span_s = recent[0].time_s, max(recent[-1].time_s - recent[0].time_s, 1)
+    last_per_bucket = {(sample.time_s - first_s) * (SHOWN_MAX - 2) // span_s: sample for sample in recent[1:]}
+    return [recent[0], *last_per_bucket.values()]
 
 
 def full_in_s(samples: Sequence[UsageSample], settings: StateSettings) -> float | None:
-    """Seconds until bytes or inodes reach the capacity, at the rate between the first and the last sample. None: never."""
+    """Return the seconds until bytes or inodes reach the capacity, or None if they never will.
+
+    The forecast uses the rate between the first and the last sample.
+    """
     if not samples:
         return None
     first, last = samples[0], samples[-1]
@@ -114,16 +122,18 @@ def _block(key: _Key, packed: bytes) -> bytes:
     return _CHECK.pack(_MAGIC, zlib.crc32(body)) + body
 
 
-def _sound_blocks(data: bytes) -> Iterator[tuple[_Key, bytes]]:
-    at = data.find(_MAGIC)
-    while 0 <= at <= len(data) - _CHECK.size - _HEAD.size:
-        body = at + _CHECK.size
+def _valid_blocks(data: bytes) -> Iterator[tuple[_Key, bytes]]:
+    offset = data.find(_MAGIC)
+    while 0 <= offset <= len(data) - _CHECK.size - _HEAD.size:
+        body = offset + _CHECK.size
         volume, created_ns, count = _HEAD.unpack_from(data, body)
         end = body + _HEAD.size + count * _SAMPLE.size
-        is_sound = count <= SAMPLES_MAX and end <= len(data) and zlib.crc32(data[body:end]) == _CHECK.unpack_from(data, at)[1]
-        if is_sound:
+        is_valid = (
+            count <= SAMPLES_MAX and end <= len(data) and zlib.crc32(data[body:end]) == _CHECK.unpack_from(data, offset)[1]
+        )
+        if is_valid:
             yield (volume, created_ns), data[body + _HEAD.size : end]
-        at = data.find(_MAGIC, end if is_sound else at + 1)
+        offset = data.find(_MAGIC, end if is_valid else offset + 1)
 
 
 class UsageHistory:
@@ -143,7 +153,7 @@ class UsageHistory:
         except OSError as error:
             _log.warning("the usage history cannot be read; it starts again", reason=str(error))
         else:
-            self._packed = dict(_sound_blocks(data or b""))
+            self._packed = dict(_valid_blocks(data or b""))
 
     def _size(self) -> int:
         path = self._directory / FILE_NAME
@@ -154,8 +164,8 @@ class UsageHistory:
         while True:
             volumes = list(reads.volumes(self._txn))
             async for volume in paced(volumes):
-                self._note(volume)
-            for key in self._packed.keys() - {(one.id, one.created_ns) for one in volumes}:
+                self._take_sample(volume)
+            for key in self._packed.keys() - {(volume.id, volume.created_ns) for volume in volumes}:
                 del self._packed[key]
             if waited_s >= max(_SAVE_S, sum(map(len, self._packed.values())) / _SAVE_BYTES_PER_S):
                 waited_s = 0.0
@@ -164,7 +174,7 @@ class UsageHistory:
             await asyncio.sleep(rest_s)
             waited_s += rest_s
 
-    def _note(self, volume: Volume) -> bytes:
+    def _take_sample(self, volume: Volume) -> bytes:
         key = (volume.id, volume.created_ns)
         if (usage := usage_of(self._txn, volume)) is not None:
             new = UsageSample(self._time.steady_ns() // 10**9, *usage.used)
@@ -174,7 +184,7 @@ class UsageHistory:
     def samples(self, volume: Volume) -> list[UsageSample]:
         """The volume's usage samples with times of day, oldest first. The last one is taken now."""
         shift_s = self._time.shift_s()
-        return [one._replace(time_s=one.time_s + shift_s) for one in unpacked(self._note(volume))]
+        return [sample._replace(time_s=sample.time_s + shift_s) for sample in unpacked(self._take_sample(volume))]
 
     async def save(self) -> None:
         await self._saving.wait()  # an earlier caller may have been cancelled
@@ -186,7 +196,7 @@ class UsageHistory:
             atomic_file.replace(RealDisk(), str(self._directory), FILE_NAME, b"".join(map(_block, packed, packed.values())))
             self._save_fails = False
         except OSError as error:
-            with contextlib.suppress(OSError):  # the log needs the space more
+            with contextlib.suppress(OSError):  # free the space, which the Raft log may need
                 (self._directory / (FILE_NAME + atomic_file.DRAFT_SUFFIX)).unlink()
             if not self._save_fails:
                 _log.warning("the usage history cannot be saved; it stays in memory", reason=str(error))

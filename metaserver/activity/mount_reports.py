@@ -1,8 +1,8 @@
-"""What one session has reported about its mount (protos/report.proto). The leader trusts none of it.
+"""The reports that one session has sent about its mount (protos/report.proto). The leader treats them as untrusted.
 
-A report has counters since the mount's start, so the leader takes the difference to the report before, and may skip reports.
-A counter that goes backwards, is not a number, or grows faster than any mount can work, counts as unchanged. Unknown names in
-its maps are ignored.
+Counters are cumulative since the mount's start, so the leader takes the difference from the previous report, and may skip
+reports. A counter that goes backwards, is not a number, or grows implausibly fast counts as unchanged. Unknown keys in a
+report's maps are ignored.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ GAUGE_MAX: Final = 1 << 42
 #: Rates cover between WINDOW_S and WINDOW_S + SLOT_S.
 WINDOW_S: Final = 15.0
 SLOT_S: Final = 5.0
-#: A process that started at most this long before its session has not reported in another session.
+#: A process that started at most this long before its session is assumed not to have reported in an earlier session.
 START_S: Final = 30.0
 
 _EVENTS_PER_S: Final = 1e6
 _BYTES_PER_S: Final = 1e11
-_WAITING_MAX: Final = 100_000  # requests at a time
-_LATE_S: Final = 60.0  # a report may have been under way for so long
+_WAITING_MAX: Final = 100_000  # concurrent requests
+_LATE_S: Final = 60.0  # how long a report may have been in transit
 _NO_COUNTS: Final = [0] * BUCKETS
 _NO_LATENCY: Final = Latency()
 
 HISTOGRAMS: Final = {"operations": MOUNT_OPERATIONS, "store": STORE_OPERATIONS}
 COUNTER_MAPS: Final = {"store_errors": STORE_OPERATIONS, "cache_hits": CACHES, "cache_misses": CACHES}
-#: With the largest growth per second that is believed.
+#: The plain counters, each with its largest plausible increase per second.
 COUNTERS: Final = {
     "errors": _EVENTS_PER_S,
     "set_aside_files": _EVENTS_PER_S,
@@ -73,7 +73,7 @@ class Moment(NamedTuple):
 
 
 class TallySummary(NamedTuple):
-    """A Tally over `span_s` in a few numbers, by which thousands of mounts are sorted and judged."""
+    """A compact summary of a Tally over `span_s`, which makes it cheap to sort and evaluate thousands of mounts."""
 
     span_s: float = 0.0
     operations: float = 0.0
@@ -104,7 +104,7 @@ class TallySummary(NamedTuple):
 
 _NO_SUMS: Final = TallySummary()
 _NO_MOMENT: Final = Moment()
-_AT: Final = {name: at for at, name in enumerate(TallySummary._fields)}
+_FIELD_INDEX: Final = {name: position for position, name in enumerate(TallySummary._fields)}
 _read_moment: Final = operator.attrgetter(*Moment._fields)
 
 
@@ -121,12 +121,12 @@ def mean_s(count: float, sum_s: float) -> float:
 
 
 def without_locks(by_operation: dict[str, Durations]) -> Iterable[Durations]:
-    """The durations without those of locks, which wait for other programs and say nothing about the mount's speed."""
-    return (one for operation, one in by_operation.items() if operation != "lock")
+    """Return all durations except those of locks, which depend on other programs rather than on the mount's speed."""
+    return (durations for operation, durations in by_operation.items() if operation != "lock")
 
 
 def gist(raw: bytes) -> int:
-    """A hash of a report without the fields that change in an idle mount too."""
+    """Return a hash of a report, ignoring the fields that change even in an idle mount."""
     with contextlib.suppress(DecodeError):
         report = decoding.decode(MountReport, raw)
         report.uptime_ms = report.cpu_s = report.rss_bytes = 0
@@ -158,7 +158,7 @@ class MountReports:
         return self._newest is None or now_s - self._newest.at_s >= gap_s
 
     def skip(self, raw: bytes, now_s: float) -> None:
-        """Leave a report unread. The next one that is taken has its counts too."""
+        """Skip a report without decoding it. Counters are cumulative, so the next recorded report includes its counts."""
         if self._newest is None and self._skipped is None and len(raw) <= REPORT_BYTES_MAX:
             self._skipped = _KeptReport(now_s, raw, _NO_SUMS)
 
@@ -170,27 +170,31 @@ class MountReports:
             report = decoding.decode(MountReport, raw)
         except DecodeError:
             return None
-        before = self._newest or self._first_mark(report, raw, now_s)
-        span_s = now_s - before.at_s
-        grown = difference(report, decoding.decode(MountReport, before.raw), span_s)
-        newest = self._newest = _KeptReport(now_s, raw, _plus(before.sums, grown, span_s))
-        marks = self._marks = self._marks or [before]
+        previous = self._newest or self._first_mark(report, raw, now_s)
+        span_s = now_s - previous.at_s
+        delta = difference(report, decoding.decode(MountReport, previous.raw), span_s)
+        newest = self._newest = _KeptReport(now_s, raw, _plus(previous.sums, delta, span_s))
+        marks = self._marks = self._marks or [previous]
         while len(marks) > 1 and marks[1].at_s <= now_s - WINDOW_S:
             del marks[0]
         if now_s - marks[-1].at_s >= SLOT_S / 2:
             marks.append(newest)
         self._recent = TallySummary._make(map(operator.sub, newest.sums, marks[0].sums))
         self.moment = Moment._make(
-            [one[:TEXT_CHARS_MAX] if isinstance(one, str) else min(one, GAUGE_MAX) for one in _read_moment(report)]
+            [value[:TEXT_CHARS_MAX] if isinstance(value, str) else min(value, GAUGE_MAX) for value in _read_moment(report)]
         )
         self.set_aside = tuple(
-            [(one.path[:TEXT_CHARS_MAX], one.place[:TEXT_CHARS_MAX]) for one in report.set_aside[:SET_ASIDE_MAX]]
+            [(file.path[:TEXT_CHARS_MAX], file.place[:TEXT_CHARS_MAX]) for file in report.set_aside[:SET_ASIDE_MAX]]
         )
-        self._users = tuple(filter(_is_believable, map(load_of, report.users[:REPORTED_MAX])))
-        return grown
+        self._users = tuple(filter(_is_plausible, map(load_of, report.users[:REPORTED_MAX])))
+        return delta
 
     def _first_mark(self, report: MountReport, raw: bytes, now_s: float) -> _KeptReport:
-        """A new mount counts from zero, but without the CPU time of its start. An older one may have been counted elsewhere."""
+        """Return the baseline against which the first report is compared.
+
+        A new mount counts from zero, except for the CPU time of its startup. An older mount may already have been counted
+        elsewhere, so its baseline is the first report that arrived here.
+        """
         skipped, self._skipped = self._skipped, None
         if self.is_new and report.uptime_ms / 1000 <= now_s - self._began_s + START_S:
             return _KeptReport(self._began_s, MountReport(cpu_s=report.cpu_s).SerializeToString(), _NO_SUMS)
@@ -217,49 +221,49 @@ class MountReports:
 
 
 def difference(new: MountReport, old: MountReport, span_s: float) -> Tally:
-    """The believable growth of the counters between two reports that arrived `span_s` apart."""
+    """Return the increase of the counters between two reports that arrived `span_s` apart, without implausible values."""
     span_s += _LATE_S
     tally = Tally()
-    if (grown := _grown(new.meta, old.meta, span_s)) is not None:
-        tally.durations["meta", ""] = grown
+    if (durations := _latency_delta(new.meta, old.meta, span_s)) is not None:
+        tally.durations["meta", ""] = durations
     for name, keys in HISTOGRAMS.items():
         now, before = getattr(new, name), getattr(old, name)
         for key in keys:
-            if key in now and (grown := _grown(now[key], before[key] if key in before else _NO_LATENCY, span_s)):  # noqa: SIM401
-                tally.durations[name, key] = grown
+            if key in now and (durations := _latency_delta(now[key], before[key] if key in before else _NO_LATENCY, span_s)):  # noqa: SIM401
+                tally.durations[name, key] = durations
     for name, keys in COUNTER_MAPS.items():
         now, before = getattr(new, name), getattr(old, name)
         for key in keys:
-            if key in now and 0 < (more := now[key] - before.get(key, 0)) <= _EVENTS_PER_S * span_s:
-                tally.numbers[name, key] = more
-    for name, most_per_s in COUNTERS.items():
-        if 0 < (more := getattr(new, name) - getattr(old, name)) <= most_per_s * span_s:
-            tally.numbers[name, ""] = more
+            if key in now and 0 < (increase := now[key] - before.get(key, 0)) <= _EVENTS_PER_S * span_s:
+                tally.numbers[name, key] = increase
+    for name, max_per_s in COUNTERS.items():
+        if 0 < (increase := getattr(new, name) - getattr(old, name)) <= max_per_s * span_s:
+            tally.numbers[name, ""] = increase
     return tally
 
 
-def _is_believable(load: UserLoad) -> bool:
-    flows = all(0 <= rate <= _BYTES_PER_S for rate in (load.read_bytes_per_s, load.written_bytes_per_s))
-    return flows and 0 <= load.operations_per_s <= _EVENTS_PER_S and len(load.job) <= JOB_CHARS_MAX
+def _is_plausible(load: UserLoad) -> bool:
+    rates_ok = all(0 <= rate <= _BYTES_PER_S for rate in (load.read_bytes_per_s, load.written_bytes_per_s))
+    return rates_ok and 0 <= load.operations_per_s <= _EVENTS_PER_S and len(load.job) <= JOB_CHARS_MAX
 
 
-def _grown(new: Latency, old: Latency, span_s: float) -> Durations | None:
+def _latency_delta(new: Latency, old: Latency, span_s: float) -> Durations | None:
     if new == old:
         return None
     counts = list(map(operator.sub, new.counts[:], old.counts[:] or _NO_COUNTS))
     if len(counts) != BUCKETS or min(counts) < 0 or not 0 < sum(counts) <= _EVENTS_PER_S * span_s:
         return None
-    more_s = new.sum_s - old.sum_s
-    return Durations(counts, more_s) if 0 <= more_s <= _WAITING_MAX * span_s else None  # NaN fails the comparison
+    increase_s = new.sum_s - old.sum_s
+    return Durations(counts, increase_s) if 0 <= increase_s <= _WAITING_MAX * span_s else None  # NaN fails the comparison
 
 
-def _plus(sums: TallySummary, grown: Tally, span_s: float) -> TallySummary:
+def _plus(sums: TallySummary, delta: Tally, span_s: float) -> TallySummary:
     values = list(sums)
     values[0] += span_s
-    for (name, operation), durations in grown.durations.items():
+    for (name, operation), durations in delta.durations.items():
         if operation != "lock":
-            values[_AT[name]] += sum(durations.counts)
-            values[_AT[name] + 1] += durations.sum_s
-    for (name, _), number in grown.numbers.items():
-        values[_AT[name]] += number
+            values[_FIELD_INDEX[name]] += sum(durations.counts)
+            values[_FIELD_INDEX[name] + 1] += durations.sum_s
+    for (name, _), number in delta.numbers.items():
+        values[_FIELD_INDEX[name]] += number
     return TallySummary._make(values)

@@ -1,4 +1,4 @@
-"""Chooses the few events of a busy stream that are looked at, so that counting costs almost nothing for the others."""
+"""Samples a busy stream of events at random, so that the events that are not sampled cost almost nothing."""
 
 from __future__ import annotations
 
@@ -9,14 +9,17 @@ from typing import Final
 from keelfs.base.chance import CHANCE
 
 PERIOD_S: Final = 1.0
-#: The samples of a period that use its first gap. They have no gaps if the last period had fewer than 2 * RUN events.
+#: How many samples of a period use the initial gap. If the last period had fewer than 2 * RUN events, these samples are
+#: consecutive.
 RUN: Final = 32
 #: After that, the gaps double every _STEP samples.
 _STEP: Final = 12
 
 
 class Sampler:
-    """Call `restart` every PERIOD_S. A steady stream gives about RUN samples in a period, and a sudden 100,000 events give 175.
+    """Picks samples with gaps that grow with the load. Call `restart` every PERIOD_S.
+
+    A steady stream yields about RUN samples per period, and a burst of 100,000 events yields 175.
 
     The gaps are random: with fixed ones, a program that alternates two operations would show only one.
     """
@@ -24,7 +27,7 @@ class Sampler:
     def __init__(self, chance: Random = CHANCE) -> None:
         self._draw = chance.random
         self._taken = 0  # samples in this period
-        self._events = 0  # that they stand for
+        self._events = 0  # the number of events that these samples represent
         self._first_gap = self._mean_gap = 1
         self._skip = 0  # events before the next sample
 
@@ -34,7 +37,7 @@ class Sampler:
         self._skip = int(self._draw() * self._mean_gap)
 
     def pick(self, count: int) -> Sequence[tuple[int, int]]:
-        """The samples among the next `count` events: the position of each, and how many events it stands for."""
+        """Pick samples from the next `count` events. Return the position of each, and how many events it represents."""
         self._skip -= count
         if self._skip >= 0:
             return ()

@@ -1,4 +1,4 @@
-"""Counts that can be added up: of one report, of a volume in the last seconds, or since the server started."""
+"""Additive statistics, which can cover one report, a volume's last seconds, or the time since the server started."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from keelfs.protos.latency import Durations
 
-#: A field of MountReport, or LEADER; and the key in that field's map, or "".
+#: A pair of a MountReport field (or LEADER) and the key in that field's map ("" if it is not a map).
 Key = tuple[str, str]
 
 LEADER: Final = "leader"
@@ -16,7 +16,7 @@ LEADER: Final = "leader"
 
 @dataclass(slots=True)
 class Tally:
-    """Histograms and counters. What has not happened has no key."""
+    """Histograms and counters. Events that have not occurred have no key."""
 
     durations: defaultdict[Key, Durations] = field(default_factory=lambda: defaultdict(Durations))
     numbers: defaultdict[Key, float] = field(default_factory=lambda: defaultdict(int))
@@ -29,8 +29,8 @@ class Tally:
 
     def durations_of(self, name: str) -> dict[str, Durations]:
         """The histograms of one field, by operation."""
-        return {operation: one for (of, operation), one in self.durations.items() if of == name}
+        return {operation: durations for (field_name, operation), durations in self.durations.items() if field_name == name}
 
     def number(self, name: str) -> float:
         """The sum of one field's counters."""
-        return sum([number for (of, _), number in self.numbers.items() if of == name])
+        return sum([number for (field_name, _), number in self.numbers.items() if field_name == name])

@@ -19,7 +19,11 @@ OTHER: Final = "_other"
 
 @dataclass(slots=True)
 class NodeTotals:
-    """A node's counters. `requests`: the leader's, by operation. `mounts`: their reports, by the label of their volume."""
+    """A node's counters.
+
+    `requests` has the durations of the requests that it served as leader, by operation. `mounts` has the sums of the mount
+    reports, by volume label.
+    """
 
     requests: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))
     mounts: defaultdict[str, Tally] = field(default_factory=lambda: defaultdict(Tally))
@@ -34,7 +38,7 @@ class NodeTotals:
 
     def relabel(self, txn: ReadTxn) -> None:
         """Label new volumes, and forget destroyed ones."""
-        named = islice((one for one in reads.volumes(txn) if not one.destroyed), LABELS_MAX)
-        self.labels = {one.id: one.name for one in named}
+        oldest = islice((volume for volume in reads.volumes(txn) if not volume.destroyed), LABELS_MAX)
+        self.labels = {volume.id: volume.name for volume in oldest}
         for label in self.mounts.keys() - {OTHER, *self.labels.values()}:
             del self.mounts[label]

@@ -13,7 +13,7 @@ from keelfs.core.txn import ReadTxn
 
 
 class VolumeUsage(NamedTuple):
-    """A volume's usage. `used` counts against the capacity, as in df(1). `trash`: the trash, and trees being deleted."""
+    """A volume's usage. `used` counts against the capacity, as in df(1). `trash` includes trees that are being deleted."""
 
     used: Usage
     trash: Usage
@@ -24,10 +24,10 @@ def usage_of(txn: ReadTxn, volume: Volume) -> VolumeUsage | None:
     if volume.destroyed:
         return None
     try:
-        whole = ledger(txn, volume.id)
+        volume_ledger = ledger(txn, volume.id)
     except CorruptState:
         return None
-    used = held = whole.usage
+    used = total = volume_ledger.usage
     with contextlib.suppress(CorruptState):  # a damaged trash counts as used
-        used = quotas.without_trash(txn, volume.id, whole).usage
-    return VolumeUsage(used, budgets.plus(held, used, -1))
+        used = quotas.without_trash(txn, volume.id, volume_ledger).usage
+    return VolumeUsage(used, budgets.plus(total, used, -1))

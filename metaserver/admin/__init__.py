@@ -7,9 +7,9 @@
 5. a row of EXPECTED in tests/unit/metaserver/access/test_roles.py, and one of WORST in bench/worst/table.py.
 
 A call that changes the state proposes an operation, as SetVolume does (docs/ARCHITECTURE.md, "Adding an operation").
-Mounts write changes back under leases. So a call that reads files or usage first awaits `_reported` (base_service.py).
-One that changes what mounts may do runs inside `Leasing.suspended` (leader/leasing.py), and begins with `call.require_grants`.
-One that changes names uses `Leasing.change_names`.
+Leaseholders have unsent changes, so a call that reads files or usage first awaits `_collect_journals` (base_service.py).
+A call that changes what mounts may do runs in `Leasing.suspended` (leader/leasing.py), and begins with `call.require_grants`.
+A call that changes names uses `Leasing.change_names`.
 For the call's command, see keelfs/cli/__init__.py.
 
 The other `*_service.py` modules serve protos/activity.proto and protos/changelog.proto in the same way.

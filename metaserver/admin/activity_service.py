@@ -1,7 +1,7 @@
 """The Activity service (protos/activity.proto).
 
-It answers from the leader's memory and its state as it is: it needs no majority, recalls no lease, and waits for no mount.
-Whatever grows with the number of sessions or volumes is done in short steps.
+It answers from the leader's memory and its local state: it needs no majority, recalls no lease, and waits for no mount.
+Work that grows with the number of sessions or volumes is done in short steps.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from keelfs.metaserver.activity.tally import LEADER
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.admin.hints import Seen
-from keelfs.metaserver.background.limit_survey import TOLD_MAX, capacity_ratio, hard_ratio
+from keelfs.metaserver.admin.hints import MountView
+from keelfs.metaserver.background.limit_survey import REPORTED_MAX, capacity_ratio, hard_ratio
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.elected_state import ElectedState
@@ -42,26 +42,26 @@ from keelfs.protos.session_limits import MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX
 from keelfs.protos.user_loads import UserLoad, busiest
 
 LISTED_MAX: Final = 20
-_USERS_MAX: Final = 500  # kept while the mounts are added up, so that each step stays short
+_USERS_MAX: Final = 500  # bounds the list while the mounts are added up, so that each step stays short
 _NAMES_MAX: Final = 10_000
-_ENTRIES_MAX: Final = 100_000  # read to find names; a directory far down in a larger one is shown by its number
+_ENTRIES_MAX: Final = 100_000  # entries read to find names; beyond that, a directory is shown by its inode number
 
 
-def _slowness_s(it: Seen) -> float:
-    """A mount's mean latency, or its longest wait: if its requests hang, it has no finished ones to judge it by."""
-    longest_s = it.moment.longest_wait_ms / 1000
-    return max(mean_s(it.recent.operations, it.recent.operations_s), longest_s if longest_s >= 1 else 0.0)
+def _slowness_s(mount: MountView) -> float:
+    """Return a mount's mean latency, or its longest current wait if it hangs: unfinished requests are not in the mean."""
+    longest_s = mount.moment.longest_wait_ms / 1000
+    return max(mean_s(mount.recent.operations, mount.recent.operations_s), longest_s if longest_s >= 1 else 0.0)
 
 
-#: The smallest value comes first.
-ORDERS: Final[dict[str, Callable[[Seen], Any]]] = {
-    "latency": lambda it: -_slowness_s(it),
-    "operations": lambda it: -it.recent.per_s(it.recent.operations),
-    "read": lambda it: -it.recent.per_s(it.recent.read_bytes),
-    "written": lambda it: -it.recent.per_s(it.recent.written_bytes),
-    "errors": lambda it: -it.recent.per_s(it.recent.errors + it.recent.store_errors),
-    "hits": lambda it: 2.0 if (ratio := it.recent.hit_ratio) is None else ratio,
-    "host": lambda it: it.name.casefold(),
+#: The sort keys for mounts. The smallest value comes first.
+ORDERS: Final[dict[str, Callable[[MountView], Any]]] = {
+    "latency": lambda mount: -_slowness_s(mount),
+    "operations": lambda mount: -mount.recent.per_s(mount.recent.operations),
+    "read": lambda mount: -mount.recent.per_s(mount.recent.read_bytes),
+    "written": lambda mount: -mount.recent.per_s(mount.recent.written_bytes),
+    "errors": lambda mount: -mount.recent.per_s(mount.recent.errors + mount.recent.store_errors),
+    "hits": lambda mount: 2.0 if (ratio := mount.recent.hit_ratio) is None else ratio,
+    "host": lambda mount: mount.name.casefold(),
 }
 
 
@@ -77,16 +77,17 @@ def _rate(operation: str, durations: Durations, span_s: float) -> pb.Rate:
     )
 
 
-def _together(by_operation: dict[str, Durations], span_s: float) -> pb.Rate:
+def _total_rate(by_operation: dict[str, Durations], span_s: float) -> pb.Rate:
     return _rate("", Durations.total(without_locks(by_operation)), span_s)
 
 
-def _each(by_operation: dict[str, Durations], span_s: float) -> list[pb.Rate]:
-    return sorted([_rate(*one, span_s) for one in by_operation.items()], key=lambda one: (-one.per_s, one.operation))
+def _operation_rates(by_operation: dict[str, Durations], span_s: float) -> list[pb.Rate]:
+    rates = [_rate(operation, durations, span_s) for operation, durations in by_operation.items()]
+    return sorted(rates, key=lambda rate: (-rate.per_s, rate.operation))
 
 
 def _rates(by_operation: dict[str, Durations], span_s: float) -> list[pb.Rate]:
-    return [_together(by_operation, span_s), *_each(by_operation, span_s)] if by_operation else []
+    return [_total_rate(by_operation, span_s), *_operation_rates(by_operation, span_s)] if by_operation else []
 
 
 class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
@@ -95,11 +96,11 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
     def __init__(self, resources: ServerResources, leadership: Leadership, usage_history: history.UsageHistory) -> None:
         super().__init__(resources, leadership)
         self._history = usage_history
-        self._names: dict[int, bytes] = {}  # of directories, because finding one means listing its parent
+        self._names: dict[int, bytes] = {}  # cached directory names, because finding a name means listing the parent
 
     @answering
     async def Overview(self, request: pb.OverviewRequest, call: Call) -> pb.OverviewReply:
-        leader_state, volume = self._leader_state(), self._number(request.volume)
+        leader_state, volume = self._leader_state(), self._volume_id(request.volume)
         activity, shows_names = leader_state.activity, call.role is Role.ADMIN
         load, recent = activity.load(), activity.recent(volume)
         span_s = load.span_s
@@ -113,32 +114,34 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             store_errors_per_s=recent.number("store_errors") / span_s,
         )
         await self._add_directories(reply, activity.directories, volume, span_s, shows_names=shows_names)
-        found, users = [], list[UserLoad]()
-        async for seen in self._mounts(leader_state, volume):
+        findings, users = [], list[UserLoad]()
+        async for mount in self._mounts(leader_state, volume):
             reply.sessions += 1
-            found += hints.findings(seen)
-            users += seen.session.reports.recent_users(seen.now_s)
+            findings += hints.findings(mount)
+            users += mount.session.reports.recent_users(mount.now_s)
             if len(users) > 2 * _USERS_MAX:
                 users = busiest(users, _USERS_MAX)
-        reply.users.extend(pb.UserLoad(**one._asdict()) for one in busiest(users, LISTED_MAX))
+        reply.users.extend(pb.UserLoad(**user._asdict()) for user in busiest(users, LISTED_MAX))
         sessions = leader_state.sessions
-        overheads = [one for one in leader_state.overhead_survey.overheads if request.volume in ("", one.volume)]
-        every = [
+        overheads = [overhead for overhead in leader_state.overhead_survey.overheads if request.volume in ("", overhead.volume)]
+        all_hints = [
             *hints.about_leader(hints.Leader(load, len(sessions), sessions.sessions_max, activity.is_on)),
             *await self._limit_hints(leader_state, volume, shows_names=shows_names),
-            *hints.about_mounts(found, self._volume_name),
+            *hints.about_mounts(findings, self._volume_name),
             *hints.about_hot(reply.hot),
-            *[hints.about_overhead(one, shows_names=shows_names) for one in overheads[: hints.NAMED_MAX]],
+            *[hints.about_overhead(overhead, shows_names=shows_names) for overhead in overheads[: hints.NAMED_MAX]],
         ]
-        reply.hints.extend(sorted(every, key=lambda one: hints.CAUSES.index(one.cause))[:LISTED_MAX])
+        reply.hints.extend(sorted(all_hints, key=lambda hint: hints.CAUSES.index(hint.cause))[:LISTED_MAX])
         if referrals.has_groups(self._resources):
-            reply.groups.append(await self._of_group(leader_state))
+            reply.groups.append(await self._group_activity(leader_state))
         return reply
 
-    async def _of_group(self, leader_state: ElectedState) -> pb.GroupActivity:
-        load, requests, txn = leader_state.activity.load(), await leader_state.activity.requests(), self._txn
+    async def _group_activity(self, leader_state: ElectedState) -> pb.GroupActivity:
+        load = leader_state.activity.load()
+        requests = await leader_state.activity.requests()
+        txn = self._txn
         record = catalog.group(txn, self._resources.config.group)
-        told = pb.GroupActivity(
+        activity = pb.GroupActivity(
             number=self._resources.config.group,
             draining=record is None or record.draining,
             cpu_ratio=load.cpu_s / load.span_s,
@@ -148,53 +151,53 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             inodes=leader_state.catalog.load.inodes,
         )
         for number, count in (+requests).most_common(LISTED_MAX):
-            with contextlib.suppress(FsError, CorruptState):  # it is gone
+            with contextlib.suppress(FsError, CorruptState):  # the volume no longer exists
                 volume = reads.volume(txn, number)
-                is_held = quarantine.find(txn, number) is not None or moves.find(txn, number).is_under_way
-                is_movable = volume.is_live and leader_state.owns_data() and not is_held
-                told.busiest.add(name=volume.name, requests_per_s=count / load.span_s, movable=is_movable)
-        return told
+                is_blocked = quarantine.find(txn, number) is not None or moves.find(txn, number).is_under_way
+                is_movable = volume.is_live and leader_state.owns_data() and not is_blocked
+                activity.busiest.add(name=volume.name, requests_per_s=count / load.span_s, movable=is_movable)
+        return activity
 
     async def _add_directories(
         self, reply: pb.OverviewReply, sampled: directories.Directories, volume: int, span_s: float, *, shows_names: bool
     ) -> None:
         hot, growing = await sampled.hot(volume), await sampled.growing(volume)
-        changes, grown = {one.ino: one for one in hot}, {one.ino: one for one in growing}
-        volumes = {one.ino: one.volume for one in hot} | {one.ino: one.volume for one in growing}
-        for listed, candidates in ((reply.hot, changes), (reply.growing, grown)):
+        changes, growths = {entry.ino: entry for entry in hot}, {entry.ino: entry for entry in growing}
+        volumes = {entry.ino: entry.volume for entry in hot} | {entry.ino: entry.volume for entry in growing}
+        for ranking, candidates in ((reply.hot, changes), (reply.growing, growths)):
             async for ino in paced(list(candidates)):
-                if len(listed) == LISTED_MAX:
+                if len(ranking) == LISTED_MAX:
                     break
-                if (held := directories.account(self._txn, ino)) is None:
+                if (account := directories.account(self._txn, ino)) is None:
                     continue  # removed
-                row = listed.add(volume=self._volume_name(volumes[ino]), ino=ino, bytes=held.bytes)
+                row = ranking.add(volume=self._volume_name(volumes[ino]), ino=ino, bytes=account.bytes)
                 row.persistent_volume, row.claim = claims.containing(self._txn, ino)
                 if (busy := changes.get(ino)) is not None:
                     row.changes_per_s, row.mounts = busy.changes / span_s, busy.mounts
-                if (growth := grown.get(ino)) is not None:
+                if (growth := growths.get(ino)) is not None:
                     row.bytes_per_s, row.inodes_per_s = growth.bytes / span_s, growth.inodes / span_s
         rows = [*reply.hot, *reply.growing]
         paths = await self._paths([row.ino for row in rows if shows_names])
         for row in rows:
             row.path = paths.get(row.ino, b"")
 
-    async def _limit_hints(self, leader_state: ElectedState, volume: int, *, shows_names: bool) -> list[pb.Hint]:
-        """About the fullest few volumes, and the fullest few quotas."""
-        volumes = [one for one in reads.volumes(self._txn) if volume in (ALL, one.id) and one.is_live]
+    async def _limit_hints(self, leader_state: ElectedState, volume_id: int, *, shows_names: bool) -> list[pb.Hint]:
+        """Return hints about the fullest few volumes and the fullest few quotas."""
+        volumes = [volume for volume in reads.volumes(self._txn) if volume_id in (ALL, volume.id) and volume.is_live]
         capacities, quotas = [], []
-        async for one in paced(volumes):
-            if (ratio := capacity_ratio(self._txn, one.id) or 0.0) >= NEARLY_FULL:
-                capacities.append((ratio, one.name))
-            fullest = leader_state.limit_survey.fullest(one.id)
-            quotas += [(quota, one.name) for quota in fullest if quota.ratio >= NEARLY_FULL]
+        async for volume in paced(volumes):
+            if (ratio := capacity_ratio(self._txn, volume.id) or 0.0) >= NEARLY_FULL:
+                capacities.append((ratio, volume.name))
+            fullest = leader_state.limit_survey.fullest(volume.id)
+            quotas += [(quota, volume.name) for quota in fullest if quota.ratio >= NEARLY_FULL]
         quotas = sorted(quotas, reverse=True)[: hints.NAMED_MAX]
-        found = [hints.about_capacity(name, ratio) for ratio, name in sorted(capacities, reverse=True)[: hints.NAMED_MAX]]
+        limit_hints = [hints.about_capacity(name, ratio) for ratio, name in sorted(capacities, reverse=True)[: hints.NAMED_MAX]]
         for quota, name in quotas:
             is_directory = quota.kind == QUOTA_DIRECTORY
             paths = await self._paths([quota.number] if shows_names and is_directory else [])
             mark = claims.marked(self._txn, quota.number) if is_directory else claims.KubernetesMark()
-            found.append(hints.about_quota(name, quota, paths.get(quota.number, b""), mark))
-        return found
+            limit_hints.append(hints.about_quota(name, quota, paths.get(quota.number, b""), mark))
+        return limit_hints
 
     @answering
     async def Timeline(self, request: pb.TimelineRequest, context: object) -> pb.TimelineReply:
@@ -203,17 +206,19 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
     @answering
     async def NearlyFull(self, request: pb.NearlyFullRequest, call: Call) -> pb.NearlyFullReply:
         surveyed, reply = self._leader_state().limit_survey.nearly_full, pb.NearlyFullReply()
-        async for volume in paced([one for one in reads.volumes(self._txn) if one.is_live]):
-            if len(reply.limits) < TOLD_MAX and (capacity_ratio(self._txn, volume.id) or 0.0) >= NEARLY_FULL:
+        async for volume in paced([volume for volume in reads.volumes(self._txn) if volume.is_live]):
+            if len(reply.limits) < REPORTED_MAX and (capacity_ratio(self._txn, volume.id) or 0.0) >= NEARLY_FULL:
                 usage, settings = in_use(self._txn, volume.id)
                 row = reply.limits.add(volume=volume.name, path=b"/", bytes=usage.bytes, inodes=usage.inodes)
                 row.bytes_max, row.inodes_max = settings.capacity_bytes, settings.inodes_max
-        paths = await self._paths([one.ino for one in surveyed if call.role is Role.ADMIN])
+        paths = await self._paths([quota.ino for quota in surveyed if call.role is Role.ADMIN])
         async for _, number, ino in paced(surveyed):
-            held = directories.account(self._txn, ino)
-            if held is not None and held.limits is not None and hard_ratio(held) >= NEARLY_FULL:
-                row = reply.limits.add(volume=self._volume_name(number), bytes=held.bytes, inodes=held.files + held.dirs)
-                row.bytes_max, row.inodes_max = held.limits.bytes, held.limits.inodes_max
+            account = directories.account(self._txn, ino)
+            if account is not None and account.limits is not None and hard_ratio(account) >= NEARLY_FULL:
+                row = reply.limits.add(
+                    volume=self._volume_name(number), bytes=account.bytes, inodes=account.files + account.dirs
+                )
+                row.bytes_max, row.inodes_max = account.limits.bytes, account.limits.inodes_max
                 row.path, row.persistent_volume = paths.get(ino, b""), claims.marked(self._txn, ino).persistent_volume
         return reply
 
@@ -227,58 +232,64 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
 
     @answering
     async def Mounts(self, request: pb.MountsRequest, context: object) -> pb.MountsReply:
-        leader_state, volume, wanted = self._leader_state(), self._number(request.volume), request.search.casefold()
+        leader_state, volume, search = self._leader_state(), self._volume_id(request.volume), request.search.casefold()
         order = ORDERS.get(request.sort or "latency")
         if order is None:
             message = f"mounts cannot be sorted by {request.sort[:40]!r}; choose one of {', '.join(ORDERS)}"
             raise AdminError(errno.EINVAL, "bad-sort", message)
-        found, keys = [], []
-        async for seen in self._mounts(leader_state, volume, request.session):
-            if not wanted or wanted in f"{seen.name}\n{seen.session.client}\n{seen.session.identity}".casefold():
-                found.append(seen)
-                keys.append(order(seen))
-        places = sorted(range(len(found)), key=keys.__getitem__)[request.offset :]
-        reply = pb.MountsReply(total=len(found), window_ms=int(leader_state.activity.load().span_s * 1000))
-        async for at in paced(places[: min(request.limit or MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX)]):
-            reply.mounts.append(self._described(leader_state, found[at], with_operations=bool(request.session)))
-            reply.ranks.add(**{"text" if isinstance(keys[at], str) else "number": keys[at]})
+        mounts, keys = [], []
+        async for mount in self._mounts(leader_state, volume, request.session):
+            if not search or search in f"{mount.name}\n{mount.session.client}\n{mount.session.identity}".casefold():
+                mounts.append(mount)
+                keys.append(order(mount))
+        positions = sorted(range(len(mounts)), key=keys.__getitem__)[request.offset :]
+        reply = pb.MountsReply(total=len(mounts), window_ms=int(leader_state.activity.load().span_s * 1000))
+        async for position in paced(positions[: min(request.limit or MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX)]):
+            reply.mounts.append(self._describe_mount(leader_state, mounts[position], with_operations=bool(request.session)))
+            reply.ranks.add(**{"text" if isinstance(keys[position], str) else "number": keys[position]})
         return reply
 
-    async def _mounts(self, leader_state: ElectedState, volume: int, number: int = 0) -> AsyncIterator[Seen]:
-        """The sessions of a volume, or of ALL. `number`: only this one."""
+    async def _mounts(self, leader_state: ElectedState, volume: int, number: int = 0) -> AsyncIterator[MountView]:
+        """Yield the sessions of a volume, or of ALL volumes. If `number` is not 0, yield only that session."""
         now_s, version, ttl_s = self._resources.clock(), __version__, leader_state.sessions.ttl_s
-        sessions = [one for one in leader_state.tables.all_sessions() if volume in (ALL, one.volume) and number in (0, one.id)]
-        async for one in paced(sessions):
-            claim = claims.marked(self._txn, one.root).claim
-            blocking_s = leader_state.leases.claims.blocking_s(one.id)
-            yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s, claim, blocking_s)
+        sessions = [
+            session
+            for session in leader_state.tables.all_sessions()
+            if volume in (ALL, session.volume) and number in (0, session.id)
+        ]
+        async for session in paced(sessions):
+            claim = claims.marked(self._txn, session.root).claim
+            blocking_s = leader_state.leases.claims.blocking_s(session.id)
+            yield hints.MountView(
+                session, session.reports.moment, session.reports.recent(now_s), now_s, version, ttl_s, claim, blocking_s
+            )
 
-    def _described(self, leader_state: ElectedState, seen: Seen, *, with_operations: bool) -> pb.Mount:
-        session, recent, volume = seen.session, seen.recent, self._volume_name(seen.session.volume)
-        tally, moment = session.reports.recent_tally(seen.now_s), seen.moment._asdict()
+    def _describe_mount(self, leader_state: ElectedState, mount: MountView, *, with_operations: bool) -> pb.Mount:
+        session, recent, volume = mount.session, mount.recent, self._volume_name(mount.session.volume)
+        tally, moment = session.reports.recent_tally(mount.now_s), mount.moment._asdict()
         operations = tally.durations_of("operations")
         return pb.Mount(
             session=session.id,
             client=session.client,
             identity=session.identity,
             volume=volume,
-            claim=seen.claim,
+            claim=mount.claim,
             connected=session.stream is not None,
-            silent_ms=int(seen.silent_s * 1000),
+            silent_ms=int(mount.silent_s * 1000),
             open_files=leader_state.tables.open_files.count_of_session(session.id),
             directories_leased=leader_state.leases.count(session.id),
             reports=session.reports.has_reported,
-            all=_together(operations, recent.span_s),
-            meta=_together(tally.durations_of("meta"), recent.span_s),
-            store=_together(tally.durations_of("store"), recent.span_s),
-            operations=_each(operations, recent.span_s) if with_operations else (),
+            all=_total_rate(operations, recent.span_s),
+            meta=_total_rate(tally.durations_of("meta"), recent.span_s),
+            store=_total_rate(tally.durations_of("store"), recent.span_s),
+            operations=_operation_rates(operations, recent.span_s) if with_operations else (),
             read_bytes_per_s=recent.per_s(recent.read_bytes),
             written_bytes_per_s=recent.per_s(recent.written_bytes),
             errors_per_s=recent.per_s(recent.errors),
             store_errors_per_s=recent.per_s(recent.store_errors),
             cache_hit_ratio=recent.hit_ratio,
             cpu_ratio=recent.per_s(recent.cpu_s),
-            hints=[hints.about_mount(one, volume) for one in hints.findings(seen)],
+            hints=[hints.about_mount(finding, volume) for finding in hints.findings(mount)],
             **moment,
         )
 
@@ -291,11 +302,11 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             return pb.HistoryReply()
         now_s = samples[-1].time_s
         return pb.HistoryReply(
-            samples=[pb.Sample(**one._asdict()) for one in history.since(samples, now_s - (request.span_s or now_s))],
+            samples=[pb.Sample(**sample._asdict()) for sample in history.since(samples, now_s - (request.span_s or now_s))],
             full_in_s=history.full_in_s(history.since(samples, now_s - history.TREND_S), ledger(self._txn, volume.id).settings),
         )
 
-    def _number(self, name: str) -> int:
+    def _volume_id(self, name: str) -> int:
         return self._find(name).id if name else ALL
 
     def _volume_name(self, number: int) -> str:

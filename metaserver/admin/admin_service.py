@@ -62,7 +62,7 @@ from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2, text_names
 _log = get_logger(__name__)
 
 _STALL_BYTES_MAX: Final = 16 << 10
-RENEW_S: Final = 0.1  # a large repair has many steps; clients reconnect once, after the last one
+RENEW_S: Final = 0.1  # debounces the renewal after a repair's steps, so that clients reconnect only once
 
 
 class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin, ScanAdmin, admin_pb2_grpc.AdminServicer):
@@ -80,47 +80,49 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def CreateVolume(self, request: admin_pb2.CreateVolumeRequest, call: Call) -> admin_pb2.Volume:
         leader_state = self._leader_state()
         name = check_volume_name(request.name)
-        # Made here, because the state machine must be deterministic.
+        # The UUID is generated here, because the state machine must be deterministic.
         settings = fill(request.settings_json, uuid.uuid4().hex)
         await volume_admin.require_keys(self._resources, "", settings)
-        await self._place(name, request.group)
+        await self._require_placed_here(name, request.group)
         await self._finalize_if_new(call)
-        made = ops.CreateVolume(name, settings, request.uid, request.gid, request.mode or 0o755)
-        volume_admin.require_done(await leader_state.writes.call(made, by=call.identity), name)
+        create = ops.CreateVolume(name, settings, request.uid, request.gid, request.mode or 0o755)
+        volume_admin.require_done(await leader_state.writes.call(create, by=call.identity), name)
         _log.info("volume created", volume=name)
-        return await self._described(name)
+        return await self._describe_volume(name)
 
     @answering
     async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, call: Call) -> admin_pb2.ListVolumesReply:
-        await self._reported(call=call)
+        await self._collect_journals(call=call)
         pending = {} if call.is_polling else await status.pending_deletion_counts(self._txn)
         reply = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources))
         describer = VolumeDescriber(self._resources, pending)
-        txn, target = self._txn, request.junction_target and check_volume_name(request.junction_target)
-        found = list(reads.volumes(txn))
-        if reply.has_groups:  # in one step with the list, so that each volume is in one of the three
-            reply.unlisted.extend(catalog.names(txn, keys.VOLUME_NAME) - {volume.name for volume in found})
+        txn = self._txn
+        target = request.junction_target and check_volume_name(request.junction_target)
+        volumes = list(reads.volumes(txn))
+        # Read these from the same state as `volumes`, so that every volume is in one of the reply's three lists.
+        if reply.has_groups:
+            reply.unlisted.extend(catalog.names(txn, keys.VOLUME_NAME) - {volume.name for volume in volumes})
             reply.placed.extend(catalog.names(txn, keys.PLACE) if catalog.own_group(txn) == catalog.FIRST else ())
-        async for volume in paced(found):
+        async for volume in paced(volumes):
             if not target or txn.get(keys.junction(volume.id, target)) is not None:
                 describer.describe(volume, reply.volumes.add())
         return reply
 
     @answering
     async def GetVolume(self, request: admin_pb2.GetVolumeRequest, context: object) -> admin_pb2.Volume:
-        await self._reported(request.name)
-        return await self._described(request.name)
+        await self._collect_journals(request.name)
+        return await self._describe_volume(request.name)
 
     @answering
     async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, call: Call) -> admin_pb2.DestroyVolumeReply:
         leader_state = self._owner_state()
-        await self._reported(request.name)
+        await self._collect_journals(request.name)
         return await volume_admin.destroy(self._txn, leader_state, self._find(request.name), request, call.identity)
 
     @answering
     async def SetVolume(self, request: admin_pb2.SetVolumeRequest, call: Call) -> admin_pb2.Volume:
         leader_state = self._owner_state()
-        await self._reported(request.name)
+        await self._collect_journals(request.name)
         volume = self._find(request.name)
         check_stores(request.settings_json)
         await volume_admin.require_keys(self._resources, volume.settings_json, request.settings_json)
@@ -133,19 +135,22 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
             change = ops.SetVolume(volume.id, request.settings_json)
             volume_admin.require_done(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
-        return await self._described(request.name)
+        return await self._describe_volume(request.name)
 
     @answering
     async def EvictSession(self, request: admin_pb2.EvictSessionRequest, call: Call) -> admin_pb2.EvictSessionReply:
         sessions, volume = self._owner_state().sessions, self._find(request.volume)
-        # A mount that is only cut off still trusts its caches. A new leader has no watches, so its grace period must last.
-        while wanted := (leases := self._owner_state().leases).grace(volume.id):
-            await leases.answered(wanted)
+        # A mount that is merely cut off still trusts its caches, and a new leader has no watches for it. So the eviction must
+        # not cut the grace period short.
+        leases = self._owner_state().leases
+        while awaited := leases.grace(volume.id):
+            await leases.answered(awaited)
+            leases = self._owner_state().leases
         call.require_grants()
         session = sessions.get(request.session)
         if session is None or session.volume != volume.id:
-            why = f"volume {volume.name} has no open session {request.session}; `keelfs status` lists the sessions"
-            raise AdminError(errno.ENOENT, "no-session", why)
+            message = f"volume {volume.name} has no open session {request.session}; `keelfs status` lists the sessions"
+            raise AdminError(errno.ENOENT, "no-session", message)
         await sessions.close(session, expired=True)
         return admin_pb2.EvictSessionReply(client=session.client)
 
@@ -154,8 +159,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     @answering
     async def RemoveTree(self, request: admin_pb2.RemoveTreeRequest, call: Call) -> admin_pb2.RemoveTreeReply:
         leader_state = self._owner_state()
-        await self._reported(request.volume, call)
-        trash_admin.remover(request, call)  # a refused call must recall no leases
+        await self._collect_journals(request.volume, call)
+        trash_admin.remover(request, call)  # authorize first, so that a refused call recalls no leases
         volume = self._find(request.volume)
         remove = partial(trash_admin.remove_tree, self._txn, leader_state.writes, volume, request, call)
         reply = await leader_state.leasing.change_names(volume.id, call.require_grants, remove, call.tops(volume.name))
@@ -167,24 +172,24 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def ListTrash(
         self, request: admin_pb2.ListTrashRequest, context: object
     ) -> AsyncGenerator[admin_pb2.TrashPage, None]:
-        await self._reported(request.volume)
+        await self._collect_journals(request.volume)
         async for page in trash_admin.pages(self._txn, self._find(request.volume)):
             yield page
 
     @answering
     async def RecentTrash(self, request: admin_pb2.RecentTrashRequest, call: Call) -> admin_pb2.RecentTrashReply:
-        await self._reported(request.volume, call)
+        await self._collect_journals(request.volume, call)
         return await recent_trash.page(self._txn, self._find(request.volume), request)
 
     @answering
     async def Restore(self, request: admin_pb2.RestoreRequest, call: Call) -> admin_pb2.RestoreReply:
         leader_state = self._owner_state()
-        await self._reported(request.volume)
+        await self._collect_journals(request.volume)
         volume = self._find(request.volume)
         restore = partial(trash_admin.restore, self._txn, leader_state.writes, volume, request, call.identity)
         return await leader_state.leasing.change_names(volume.id, call.require_grants, restore)
 
-    async def _described(self, name: str) -> admin_pb2.Volume:
+    async def _describe_volume(self, name: str) -> admin_pb2.Volume:
         pending = await status.pending_deletion_counts(self._txn)
         return VolumeDescriber(self._resources, pending).describe(self._find(name), admin_pb2.Volume())
 
@@ -193,7 +198,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     @answering
     async def SetJunction(self, request: admin_pb2.SetJunctionRequest, call: Call) -> admin_pb2.SetJunctionReply:
         leader_state = self._owner_state()
-        await self._reported(request.volume)
+        await self._collect_journals(request.volume)
         volume = self._find(request.volume)
         change = partial(junction_admin.change, self._txn, leader_state.writes, volume, request, call.identity)
         return await leader_state.leasing.change_names(volume.id, call.require_grants, change)
@@ -202,8 +207,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def ListJunctions(
         self, request: admin_pb2.ListJunctionsRequest, call: Call
     ) -> AsyncGenerator[admin_pb2.JunctionPage, None]:
-        await self._reported(request.volume, call)
-        top, scope = self._seen(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
+        await self._collect_journals(request.volume, call)
+        top, scope = self._visible_inode(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
         async for page in junction_admin.described(self._txn, top.volume, top.ino, scope):
             yield page
 
@@ -228,26 +233,26 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     async def RestoreSnapshot(self, request: admin_pb2.RestoreSnapshotRequest, call: Call) -> admin_pb2.RestoreSnapshotReply:
         self._leader_state()
         await self._directory_of(request.volume, request.path, call)
-        done = await snapshot_admin.restore(self._resources, request.volume, request.path, request.snapshot)
-        return admin_pb2.RestoreSnapshotReply(result_json=done.decode())
+        result_json = await snapshot_admin.restore(self._resources, request.volume, request.path, request.snapshot)
+        return admin_pb2.RestoreSnapshotReply(result_json=result_json.decode())
 
     async def _directory_of(self, volume: str, path: bytes, call: Call) -> tuple[Inode, GrantScope | None]:
-        await self._reported(volume, call)
-        return self._seen(admin_pb2.InodeInfoRequest(volume=volume, path=path), call)
+        await self._collect_journals(volume, call)
+        return self._visible_inode(admin_pb2.InodeInfoRequest(volume=volume, path=path), call)
 
     # --- dumps ---
 
     @streaming
     async def Dump(self, request: admin_pb2.DumpRequest, context: object) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
-        await self._reported(request.volume)
+        await self._collect_journals(request.volume)
         dump = self._dumps.dump(request, self._leadership.leader_state)
-        async with contextlib.aclosing(dump) as pieces:  # ends the process as soon as the caller leaves
+        async with contextlib.aclosing(dump) as pieces:  # stops the child process as soon as the caller disconnects
             async for piece in pieces:
                 yield piece
 
     @answering
     async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, call: Call) -> admin_pb2.LoadProgress:
-        await self._place(check_volume_name(request.name))
+        await self._require_placed_here(check_volume_name(request.name))
         await self._finalize_if_new(call)
         return await self._dumps.begin(self._leader_state(), request, call.identity)
 
@@ -257,67 +262,70 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
 
     @answering
     async def FinishLoad(self, request: admin_pb2.FinishLoadRequest, context: object) -> admin_pb2.Volume:
-        return await self._described(await self._dumps.finish(self._leader_state(), request))
+        return await self._describe_volume(await self._dumps.finish(self._leader_state(), request))
 
     # --- quotas ---
 
     @answering
     async def SetQuota(self, request: admin_pb2.SetQuotaRequest, call: Call) -> admin_pb2.Quota:
         leader_state = self._owner_state()
-        await self._reported(request.account.volume, call)
-        volume, _ = self._account(request.account, call, changes=True)  # a refused call must recall no leases
+        await self._collect_journals(request.account.volume, call)
+        # Authorize first, so that a refused call recalls no leases.
+        volume, _ = self._account(request.account, call, changes=True)
         async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
             call.require_grants()
-            volume, found = self._account(request.account, call, changes=True)
-            limits = quota_accounts.changed_limits(found.held, request)
-            change = ops.SetQuota(volume.id, found.kind, found.number, limits)
+            volume, account = self._account(request.account, call, changes=True)
+            limits = quota_accounts.changed_limits(account.held, request)
+            change = ops.SetQuota(volume.id, account.kind, account.number, limits)
             volume_admin.require_done(await leader_state.writes.call(change, by=call.identity), volume.name)
-        _log.info("quota changed", volume=volume.name, kind=found.kind, number=found.number, limits=limits)
-        now = quota_accounts.account(self._txn, volume, found.kind, found.number)
-        return (await self._quotas(volume, [now], call))[0]
+        _log.info("quota changed", volume=volume.name, kind=account.kind, number=account.number, limits=limits)
+        updated = quota_accounts.account(self._txn, volume, account.kind, account.number)
+        return (await self._quotas(volume, [updated], call))[0]
 
     @answering
     async def GetQuota(self, request: admin_pb2.QuotaAccount, call: Call) -> admin_pb2.Quota:
-        await self._reported(request.volume, call)
-        volume, found = self._account(request, call, changes=False)
-        return (await self._quotas(volume, [found], call, requested_path(request)))[0]
+        await self._collect_journals(request.volume, call)
+        volume, account = self._account(request, call, changes=False)
+        return (await self._quotas(volume, [account], call, requested_path(request)))[0]
 
     @streaming
     async def ListQuotas(self, request: admin_pb2.ListQuotasRequest, call: Call) -> AsyncGenerator[admin_pb2.QuotaPage, None]:
-        await self._reported(request.volume, call)
+        await self._collect_journals(request.volume, call)
         tenant = call.tenant
         owners = [] if tenant is None else tenant.owners(request.volume)  # refuses before the volume is looked up
         volume = self._find(request.volume)
         async for page in quota_accounts.limited(self._txn, volume, everybody=request.all):
-            found = await self._quotas(
+            quotas = await self._quotas(
                 volume, page if tenant is None else tenant.accounts(volume.name, page), call, requested_path(request)
             )
             # A session does not get the quotas of directories whose paths are hidden from it.
-            shown = [one for one in found if one.kind or one.path or tenant is None or not tenant.is_session]
-            for start in range(0, len(shown), quota_accounts.PER_MESSAGE):
-                yield admin_pb2.QuotaPage(quotas=shown[start : start + quota_accounts.PER_MESSAGE])
+            visible = [quota for quota in quotas if quota.kind or quota.path or tenant is None or not tenant.is_session]
+            for start in range(0, len(visible), quota_accounts.PER_MESSAGE):
+                yield admin_pb2.QuotaPage(quotas=visible[start : start + quota_accounts.PER_MESSAGE])
         accounts = [quota_accounts.account(self._txn, volume, *owner) for owner in owners]
-        if own := [one for one in accounts if request.all or one.held.limits is not None]:
-            yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, own, call))
+        if own_accounts := [account for account in accounts if request.all or account.held.limits is not None]:
+            yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, own_accounts, call))
 
     async def _quotas(
-        self, volume: Volume, accounts: list[quota_accounts.OwnedAccount], call: Call, named: bytes = b""
+        self, volume: Volume, accounts: list[quota_accounts.OwnedAccount], call: Call, known_path: bytes = b""
     ) -> list[admin_pb2.Quota]:
-        """Describe accounts. A tenant gets only the paths that it has `named`, or could find."""
-        found = await quota_accounts.with_paths(self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max)
-        for quota in found:
+        """Describe accounts as Quota messages. A tenant sees a path only if it gave it as `known_path`, or could find it."""
+        quotas = await quota_accounts.with_paths(
+            self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max
+        )
+        for quota in quotas:
             quota.soft_exceeded_since_ns = self._resources.time.shown_ns(quota.soft_exceeded_since_ns)
         if call.tenant is not None:
-            scopes = [replace(one, named=named[: wire.PATH_BYTES_MAX]) for one in call.tenant.scopes(volume.name)]
-            for quota in found:
+            scopes = [replace(scope, named=known_path[: wire.PATH_BYTES_MAX]) for scope in call.tenant.scopes(volume.name)]
+            for quota in quotas:
                 if not any(scope.lists(text_names.read(quota, "path")) for scope in scopes):
                     quota.path, quota.raw_path = "", b""
-        return found
+        return quotas
 
     @answering
     async def Summary(self, request: admin_pb2.SummaryRequest, call: Call) -> admin_pb2.SummaryReply:
-        await self._reported(request.volume, call)
-        inode, scope = self._seen(request, call)
+        await self._collect_journals(request.volume, call)
+        inode, scope = self._visible_inode(request, call)
         if scope is not None:
             scope.require_usage_shown(inode)
         return await summaries.summary(self._txn, inode.ino, request.depth, request.entries, call.entries_max, scope)
@@ -347,7 +355,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     @answering
     async def NoteStall(self, request: admin_pb2.Stall, context: object) -> admin_pb2.NoteStallReply:
         if request.ByteSize() > _STALL_BYTES_MAX:
-            raise AdminError(errno.EINVAL, "invalid", f"a stall is described in at most {_STALL_BYTES_MAX} bytes")
+            raise AdminError(errno.EINVAL, "invalid", f"the description of a stall is longer than {_STALL_BYTES_MAX} bytes")
         if self._resources.stalls.note(request, is_own=False) and (leader_state := self._leadership.leader_state) is not None:
             leader_state.supervision.refuse_stalled(request)
         return admin_pb2.NoteStallReply()
@@ -362,16 +370,19 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         fence = succession.fence(self._txn)
         if fence is not None:
             raise AdminError(errno.EROFS, "replaced", f"{succession.text(fence)}. Look for garbage there")
-        await self._reported()
-        before = None if request.copies else self._at_rest(request.volume)
+        await self._collect_journals()
+        before = None if request.copies else self._require_not_moving(request.volume)
         async with contextlib.aclosing(self._dumps.slices_in_use(copies=request.copies)) as pieces:
             async for piece in pieces:
-                if piece.end and not request.copies and self._at_rest(request.volume) != before:
+                if piece.end and not request.copies and self._require_not_moving(request.volume) != before:
                     raise AdminError(errno.EBUSY, "in-use", "the volume has moved meanwhile; nothing was removed. Try again")
                 yield piece
 
-    def _at_rest(self, name: str) -> tuple[int, moves.Ticket] | None:
-        """Require that this Raft group has all of a volume's slices, and may delete. The result changes with each move."""
+    def _require_not_moving(self, name: str) -> tuple[int, moves.Ticket] | None:
+        """Raise AdminError unless the volume is in this Raft group and is not moving.
+
+        Returns a value that changes with each move, so that the caller can detect a move between two checks.
+        """
         if not name:
             if referrals.has_groups(self._resources):
                 raise AdminError(errno.EINVAL, "refused", "this cluster has several Raft groups; the call must name a volume")
@@ -383,7 +394,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
 
     @answering
     async def Repair(self, request: raft_pb2.Repair, call: Call) -> admin_pb2.RepairReply:
-        # Completed even if the caller disconnects: memory must follow the state.
+        # The repair must finish even if the caller disconnects, or the leader's tables in memory would not be rebuilt from the
+        # repaired state.
         return await asyncio.shield(self._repairs.start(self._repair(self._leader_state(), request, call.identity)))
 
     async def _repair(self, leader_state: ElectedState, request: raft_pb2.Repair, by: str) -> admin_pb2.RepairReply:
@@ -408,6 +420,6 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
 
     @answering
     async def InodeInfo(self, request: admin_pb2.InodeInfoRequest, call: Call) -> admin_pb2.InodeInfoReply:
-        await self._reported(request.volume, call)
-        inode, scope = self._seen(request, call)
+        await self._collect_journals(request.volume, call)
+        inode, scope = self._visible_inode(request, call)
         return await inode_info.described(self._txn, inode, self._leader_state(), scope)

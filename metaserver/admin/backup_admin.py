@@ -41,39 +41,43 @@ class BackupAdmin(AdminPortService):
 
     @answering
     async def GetBackups(self, request: admin_pb2.GetBackupsRequest, context: object) -> admin_pb2.BackupSettings:
-        await self._current()
-        reply = _told(backups.settings(self._txn))
+        await self._read_barrier()
+        reply = _describe_settings(backups.settings(self._txn))
         reply.intended_store = mirror.backups_belong_in(self._txn)
         return reply
 
     @answering
     async def SetBackups(self, request: admin_pb2.SetBackupsRequest, call: Call) -> admin_pb2.SetBackupsReply:
-        leader_state, catalog = self._owner_state(), self._original()
+        leader_state, catalog = self._owner_state(), self._original_catalog()
         if not leader_state.owns_data():
             raise AdminError(errno.EROFS, "mirror", "this cluster does not own its data; set up backups at the one that does")
         async with leader_state.setting_backups:
-            await self._current()
-            before = backups.settings(self._txn)
-            if request.unless_set and before is not None:
-                return admin_pb2.SetBackupsReply(archive=before.archive, store=before.store, secret=before.secret)
-            turn = succession.switchover(self._txn) if mirror.backups_belong_in(self._txn) else None
-            last_writer = self._resources.cluster_id() if turn is None else turn.cluster
-            wanted = await self._prepare(request, before) if request.store else BackupSettings()
-            require_success(await leader_state.writes.call(wanted.op(), by=call.identity))
-        _log.info("backups are set up" if wanted.store else "backups are off", store=wanted.store, archive=wanted.archive)
-        reply = admin_pb2.SetBackupsReply(archive=wanted.archive, store=wanted.store, secret=wanted.secret)
+            await self._read_barrier()
+            previous = backups.settings(self._txn)
+            if request.unless_set and previous is not None:
+                return admin_pb2.SetBackupsReply(archive=previous.archive, store=previous.store, secret=previous.secret)
+            switchover = succession.switchover(self._txn) if mirror.backups_belong_in(self._txn) else None
+            last_writer = self._resources.cluster_id() if switchover is None else switchover.cluster
+            settings = await self._prepare(request, previous) if request.store else BackupSettings()
+            require_success(await leader_state.writes.call(settings.op(), by=call.identity))
+        _log.info("backups are set up" if settings.store else "backups are off", store=settings.store, archive=settings.archive)
+        reply = admin_pb2.SetBackupsReply(archive=settings.archive, store=settings.store, secret=settings.secret)
         reply.groups_behind.extend(await catalog.unconfirmed())
-        if before is not None and before.store and before != wanted:
-            why = f"its backups go to {wanted.store}, as {wanted.archive}" if wanted.store else "its backups were turned off"
-            with contextlib.suppress(*FAILURES):  # often that store is why the settings change
+        if previous is not None and previous.store and previous != settings:
+            reason = (
+                f"its backups go to {settings.store}, as {settings.archive}"
+                if settings.store
+                else "its backups were turned off"
+            )
+            with contextlib.suppress(*FAILURES):  # the settings often change because the old store has failed
                 async with asyncio.timeout(WAIT_S / 2):
-                    reply.former_archive_ended = await in_thread(_end, before, wanted, last_writer, why)
+                    reply.former_archive_ended = await in_thread(_end_archive, previous, settings, last_writer, reason)
         with contextlib.suppress(FsError):  # the status reports a first base that fails or takes long
             await leader_state.archiver.flush(WAIT_S)
         return reply
 
-    async def _prepare(self, request: admin_pb2.SetBackupsRequest, before: BackupSettings | None) -> BackupSettings:
-        """Test the store with this node's credentials, and create an archive there unless it has the present one."""
+    async def _prepare(self, request: admin_pb2.SetBackupsRequest, previous: BackupSettings | None) -> BackupSettings:
+        """Test the store with this node's credentials, and create an archive unless the store has the current one."""
         if self._resources.changelog is None:
             raise AdminError(
                 errno.EOPNOTSUPP, "no-changelog", "backups need the changelog, and this node has --changelog-size 0"
@@ -84,7 +88,7 @@ class BackupAdmin(AdminPortService):
         new = BackupSettings(secrets.token_hex(8), check_store(request.store), request.secret, now_s)
         try:
             async with asyncio.timeout(_STORE_S):
-                return await in_thread(_continued_or_created, before, new)
+                return await in_thread(_reuse_or_create_archive, previous, new)
         except FAILURES as error:
             raise AdminError(
                 errno.EIO,
@@ -96,7 +100,7 @@ class BackupAdmin(AdminPortService):
     @answering
     async def FlushBackups(self, request: admin_pb2.FlushBackupsRequest, context: object) -> admin_pb2.FlushBackupsReply:
         leader_state = self._owner_state()
-        await self._reported()
+        await self._collect_journals()
         if request.whole_log:
             leader_state.archiver.want_all()
         await leader_state.archiver.flush()
@@ -105,7 +109,7 @@ class BackupAdmin(AdminPortService):
     @answering
     async def RunBackup(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.Backup:
         leader_state = self._owner_state()
-        await self._reported(request.volume)
+        await self._collect_journals(request.volume)
         if not (volume := self._find(request.volume)).is_live:
             raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is being loaded or destroyed")
         return await leader_state.volume_backups.back_up(volume)
@@ -115,14 +119,14 @@ class BackupAdmin(AdminPortService):
         if not (request.uuid.isascii() and request.uuid.isalnum()):
             raise AdminError(errno.EINVAL, "invalid", "the call must name a volume by its uuid")
         if request.volume:
-            self._find(request.volume)  # refers to the Raft group that has the snapshot
+            self._find(request.volume)  # raises a referral if another Raft group has the volume, and so the snapshot
         had_snapshot = await self._owner_state().volume_backups.delete(request.uuid[:64], request.name)
         return admin_pb2.DeleteBackupReply(had_snapshot=had_snapshot)
 
     @answering
     async def KeptForBackups(self, request: admin_pb2.KeptForBackupsRequest, context: object) -> admin_pb2.KeptForBackupsReply:
         leader_state = self._leader_state()
-        await self._current()
+        await self._read_barrier()
         volume = self._find(request.volume)
         below = await leader_state.volume_backups.current_kept_below(volume) if isinstance(leader_state, LeaderState) else 0
         return admin_pb2.KeptForBackupsReply(slices_below=below)
@@ -130,10 +134,11 @@ class BackupAdmin(AdminPortService):
     @answering
     async def KeptData(self, request: admin_pb2.KeptDataRequest, context: object) -> admin_pb2.KeptDataReply:
         leader_state = self._owner_state()
-        await self._current()
+        await self._read_barrier()
         volume = self._find(request.volume)
-        held, kept = await leader_state.held_deletions.of_volume(volume.id), await snapshot_space.kept(self._txn, volume.id)
-        return admin_pb2.KeptDataReply(held=held, snapshot_bytes=kept.bytes)
+        held_deletions = await leader_state.held_deletions.of_volume(volume.id)
+        snapshot_usage = await snapshot_space.kept(self._txn, volume.id)
+        return admin_pb2.KeptDataReply(held=held_deletions, snapshot_bytes=snapshot_usage.bytes)
 
     @answering
     async def NoteRehearsal(self, request: admin_pb2.NoteRehearsalRequest, call: Call) -> admin_pb2.NoteRehearsalReply:
@@ -145,64 +150,68 @@ class BackupAdmin(AdminPortService):
         return admin_pb2.NoteRehearsalReply()
 
 
-def _told(settings: BackupSettings | None) -> admin_pb2.BackupSettings:
+def _describe_settings(settings: BackupSettings | None) -> admin_pb2.BackupSettings:
     if settings is None:
         return admin_pb2.BackupSettings()
     return admin_pb2.BackupSettings(is_set=True, archive=settings.archive, store=settings.store, secret=settings.secret)
 
 
-def _continued_or_created(before: BackupSettings | None, new: BackupSettings) -> BackupSettings:
-    """Create a new archive and return its settings, unless the store has the present archive under another address."""
+def _reuse_or_create_archive(previous: BackupSettings | None, new: BackupSettings) -> BackupSettings:
+    """Return the settings to use: the current archive if the new store URL also reaches it, or else a new archive."""
     with contextlib.closing(open_store(new.store, create=False)) as store:
         store.probe()
-        if before is not None and before.secret == new.secret and Archive(store, before.archive, before.secret).exists():
-            return BackupSettings(before.archive, new.store, before.secret, before.since_s)
+        if (
+            previous is not None
+            and previous.secret == new.secret
+            and Archive(store, previous.archive, previous.secret).exists()
+        ):
+            return BackupSettings(previous.archive, new.store, previous.secret, previous.since_s)
         Archive(store, new.archive, new.secret).create()
         return new
 
 
-def _end(settings: BackupSettings, now: BackupSettings, cluster_id: str, why: str) -> bool:
-    """Mark the former archive as ended, unless it is the present one under another address."""
-    with contextlib.closing(open_store(settings.store, create=False)) as store:
-        if now.archive == settings.archive:
-            with contextlib.closing(open_store(now.store, create=False)) as present:
-                if ownership.same_place(store, present):
+def _end_archive(previous: BackupSettings, current: BackupSettings, cluster_id: str, reason: str) -> bool:
+    """Mark the previous archive as ended, unless it is the current archive under another URL."""
+    with contextlib.closing(open_store(previous.store, create=False)) as store:
+        if current.archive == previous.archive:
+            with contextlib.closing(open_store(current.store, create=False)) as current_store:
+                if ownership.same_place(store, current_store):
                     return False
-        return Archive(store, settings.archive, settings.secret).end(cluster_id, why)
+        return Archive(store, previous.archive, previous.secret).end(cluster_id, reason)
 
 
 def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb2.BackupStatus:
-    """What the leader knows about its Raft group's backups, without the volumes."""
-    archiver, told = leader_state.archiver, admin_pb2.BackupStatus()
+    """Return the backup status of the leader's Raft group, without the details of each volume."""
+    archiver, status = leader_state.archiver, admin_pb2.BackupStatus()
     try:
-        settings, last = backups.settings(resources.store) or BackupSettings(), backups.rehearsal(resources.store)
+        settings, rehearsal = backups.settings(resources.store) or BackupSettings(), backups.rehearsal(resources.store)
     except CorruptState as damage:
         return admin_pb2.BackupStatus(error=f"{damage}; run `keelfs fsck --repair`")
     if settings.store:
-        told.archive, told.store, told.key_id = settings.archive, settings.store, key_id(settings.secret)
-        told.since_s, told.lag_ms = settings.since_s, int(archiver.lag_s * 1000)
-        told.error, told.is_full = archiver.error or leader_state.audits.error, archiver.stalled is not None
-        told.has_state, told.intended_store = leader_state.audits.has_state, mirror.backups_belong_in(resources.store)
-        told.rehearsed_s, told.rehearsal_error = last.at_s, last.error
-        told.rehearsal_warning = leader_state.rehearsals.trouble or last.warning
-    return told
+        status.archive, status.store, status.key_id = settings.archive, settings.store, key_id(settings.secret)
+        status.since_s, status.lag_ms = settings.since_s, int(archiver.lag_s * 1000)
+        status.error, status.is_full = archiver.error or leader_state.audits.error, archiver.stalled is not None
+        status.has_state, status.intended_store = leader_state.audits.has_state, mirror.backups_belong_in(resources.store)
+        status.rehearsed_s, status.rehearsal_error = rehearsal.at_s, rehearsal.error
+        status.rehearsal_warning = leader_state.rehearsals.trouble or rehearsal.warning
+    return status
 
 
 def of_volume(leader_state: LeaderState, volume: Volume) -> admin_pb2.VolumeBackup:
-    """What the leader knows about a volume's earlier backups."""
-    told = admin_pb2.VolumeBackup(volume=volume.name, error=leader_state.volume_backups.errors.get(volume.id, ""))
+    """Return the status of a volume's earlier backups."""
+    status = admin_pb2.VolumeBackup(volume=volume.name, error=leader_state.volume_backups.errors.get(volume.id, ""))
     with contextlib.suppress(CorruptState):
-        told.interval_s = plan_of(volume).interval_s
+        status.interval_s = plan_of(volume).interval_s
         if (last := leader_state.volume_backups.newest(volume)) is not None:
-            told.last_s = last.created_ns // 10**9
-    return told
+            status.last_s = last.created_ns // 10**9
+    return status
 
 
 async def add_status(
-    told: admin_pb2.StatusReply, resources: ServerResources, leader_state: LeaderState, volumes: Sequence[Volume]
+    reply: admin_pb2.StatusReply, resources: ServerResources, leader_state: LeaderState, volumes: Sequence[Volume]
 ) -> None:
     """Add the backups to a leader's status. A cluster that a mirror has replaced has none."""
     if leader_state.owns_data():
-        told.deletions_held.extend(leader_state.held_deletions.of_all_volumes())
-        told.backup.CopyFrom(status_of(resources, leader_state))
-        told.backups.extend([of_volume(leader_state, one) async for one in paced(volumes) if one.is_live])
+        reply.deletions_held.extend(leader_state.held_deletions.of_all_volumes())
+        reply.backup.CopyFrom(status_of(resources, leader_state))
+        reply.backups.extend([of_volume(leader_state, volume) async for volume in paced(volumes) if volume.is_live])

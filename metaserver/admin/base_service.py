@@ -1,4 +1,4 @@
-"""What the services of the admin port have in common: who may answer, and how refusals are reported.
+"""The base of the admin port's services: which node may answer a call, and how refusals are reported.
 
 AdminError and the exceptions of lower layers become a gRPC status with trailers (docs/internals/client-protocol.md).
 """
@@ -64,12 +64,12 @@ _CODES: Final = {
 
 def not_leader(leader: str) -> AdminError:
     """The error for a call that only the leader can answer. `leader` is its admin address, "" if that is not known."""
-    where = f"the leader is at {leader}" if leader else "there is no leader now, as far as this node knows"
-    return AdminError(errno.EAGAIN, "not-leader", f"this node does not lead the cluster; {where}")
+    detail = f"the leader is at {leader}" if leader else "there is no leader now, as far as this node knows"
+    return AdminError(errno.EAGAIN, "not-leader", f"this node does not lead the cluster; {detail}")
 
 
 def require_no_link(inode: Inode) -> None:
-    """Refuse a symbolic link, because the caller would take the answer for one about its target."""
+    """Refuse a symbolic link, because the caller would mistake the answer for information about its target."""
     if stat.S_ISLNK(inode.mode):
         raise FsError(errno.EINVAL, "this is a symbolic link; name its target, which `realpath` prints")
 
@@ -81,7 +81,7 @@ class AdminPortService:
         self._resources = resources
         self._leadership = leadership
         self._txn = resources.store
-        self._walk_turns = asyncio.Lock()  # for `paced`: any user may start many walks of any length
+        self._walk_turns = asyncio.Lock()  # long walks take turns in `paced`, because any user can start many
 
     def require_ready(self) -> None:
         """Refuse calls while the state is being recovered."""
@@ -109,29 +109,34 @@ class AdminPortService:
     def _owner_state(self) -> LeaderState:
         """The leader's state, for calls that a mirror leaves to its source. Raises AdminError there, and on other nodes."""
         if isinstance(leader_state := self._leader_state(), MirrorState):
-            why = f"this is a mirror; ask the cluster that owns the data, with --admin {leader_state.source.source}"
-            raise AdminError(errno.EROFS, "mirror", why)
+            message = f"this is a mirror; ask the cluster that owns the data, with --admin {leader_state.source.source}"
+            raise AdminError(errno.EROFS, "mirror", message)
         return leader_state
 
-    def _original(self) -> Original:
+    def _original_catalog(self) -> Original:
         """The catalog, at the first Raft group's leader. Raises AdminError elsewhere."""
-        if not isinstance(kept := self._leader_state().catalog, Original):
+        if not isinstance(leader_catalog := self._leader_state().catalog, Original):
             raise referrals.for_call(self._resources, FIRST)
-        return kept
+        return leader_catalog
 
     def _known_groups(self) -> list[admin_pb2.RaftGroup]:
-        """The Raft groups, with the addresses that this node knows. A further group's leader has them from the first group."""
-        leader_state, found = self._leadership.leader_state, []
-        told = leader_state.catalog.calls.told if leader_state is not None else {}
-        for one in catalog.groups(self._txn):
-            near = addresses.of_group(self._resources, one.number)
-            here = admin_pb2.RaftGroup(client=near.client, admin=near.admin) if near.group == one.number else None
-            at = told.get(one.number) or here or admin_pb2.RaftGroup()
-            found.append(admin_pb2.RaftGroup(**one._asdict(), client=at.client, admin=at.admin))
-        return found
+        """Return the Raft groups with the addresses that this node knows.
+
+        The leader of any group but the first learns these addresses from the first group.
+        """
+        leader_state, groups = self._leadership.leader_state, []
+        reported = leader_state.catalog.calls.reported_groups if leader_state is not None else {}
+        for group in catalog.groups(self._txn):
+            derived = addresses.of_group(self._resources, group.number)
+            fallback = (
+                admin_pb2.RaftGroup(client=derived.client, admin=derived.admin) if derived.group == group.number else None
+            )
+            location = reported.get(group.number) or fallback or admin_pb2.RaftGroup()
+            groups.append(admin_pb2.RaftGroup(**group._asdict(), client=location.client, admin=location.admin))
+        return groups
 
     def _find(self, name: str, *, frozen: bool = False) -> Volume:
-        """The volume with this name, or an AdminError. With `frozen`, also while a move has paused it."""
+        """Return the volume with this name, or raise AdminError. With `frozen`, accept a volume that a move has paused."""
         if home := referrals.other_home(self._resources, name):
             raise referrals.for_call(self._resources, home)
         if (move := moves.by_name(self._txn, name)).is_away or (move.is_frozen and not frozen):
@@ -139,13 +144,13 @@ class AdminPortService:
         try:
             return reads.volume_by_name(self._txn, name)
         except FsError as error:
-            why = f"there is no volume {name[:80]!r} here; `keelfs volume list` shows the volumes"
-            raise AdminError(errno.ENOENT, "no-volume", why) from error
+            message = f"there is no volume {name[:80]!r} here; `keelfs volume list` shows the volumes"
+            raise AdminError(errno.ENOENT, "no-volume", message) from error
 
-    def _seen(
+    def _visible_inode(
         self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest, call: Call
     ) -> tuple[Inode, GrantScope | None]:
-        """The inode that a request names and, for a tenant, the grant that shows it."""
+        """Return the inode that a request names and, for a tenant, the scope of the grant that covers it."""
         if call.tenant is None:
             return self._inode(request), None
         return call.tenant.find(request.volume, request.path, request.ino)
@@ -164,24 +169,29 @@ class AdminPortService:
         path = request.path.strip(b"/")
         return reads.at_path(self._txn, root, path)
 
-    async def _reported(self, volume: str = "", call: Call | None = None) -> None:
-        """Like `_current`, but first collect the changes in the mounts' journals: of one volume, or of all. With a tenant's
-        `call`, only those in its directories. Only the leader can ask the mounts, so another node raises AdminError.
-        A session's call always arrives at the leader, because proxies pass it on.
+    async def _collect_journals(self, volume: str = "", call: Call | None = None) -> None:
+        """Wait until the state includes the changes in the mounts' journals, and everything acknowledged before the call.
 
-        A dashboard's page asks no mount. Any node answers it, and it may lack the last second."""
+        This covers one volume, or all if `volume` is empty. For a tenant's `call`, it covers only the tenant's directories.
+        Only the leader can ask the mounts, so other nodes raise AdminError. A session's call always arrives at the leader,
+        because proxies forward it.
+
+        A dashboard's polling call skips the journals. Any node can answer it, and the answer may lack the last second's
+        changes.
+        """
         if call is None or not call.is_polling:
             leader_state = self._leader_state()
-            with contextlib.suppress(AdminError, Denied, FsError, CorruptState):  # the call itself meets and reports these
+            with contextlib.suppress(AdminError, Denied, FsError, CorruptState):  # the handler reports these
                 tops = call.tops(volume) if call is not None else []
                 await leader_state.leases.reported(self._find(volume).id if volume else 0, tops)
-            if self._leadership.leader_state is not leader_state:  # the end of a leadership also ends the wait
+            # The wait also returns when the leadership ends, and journals may then be missing.
+            if self._leadership.leader_state is not leader_state:
                 raise not_leader(self.leader_admin())
-        await self._current()
+        await self._read_barrier()
         if call is not None:
             call.require_grants()
 
-    async def _current(self) -> None:
+    async def _read_barrier(self) -> None:
         """Return when the state includes every operation acknowledged before the call. Raises ReplicationError."""
         self._require_unstuck()
         wait_max_s = self._resources.config.wait_max_s
@@ -208,7 +218,7 @@ def _translate(error: Exception, leader: str) -> AdminError:
         case AdminError():
             return error
         case AtJunction():
-            return AdminError(error.errno, "junction", str(error), (("keelfs-junction", error.told),))
+            return AdminError(error.errno, "junction", str(error), (("keelfs-junction", error.reported_groups),))
         case FsError():
             return AdminError(error.errno, "refused", str(error))
         case CorruptState():
@@ -239,11 +249,11 @@ def code_of(error: AdminError) -> grpc.StatusCode:
 async def abort(error: Exception, service: AdminPortService, context: grpc.aio.ServicerContext[Any, Any]) -> NoReturn:
     """End a call with the status for this error."""
     leader = service.leader_admin()
-    told = _translate(error, leader)
-    trailers = [("keelfs-errno", str(told.errno)), ("keelfs-reason", told.reason), *told.trailers]
-    if told.reason == "not-leader":
+    refusal = _translate(error, leader)
+    trailers = [("keelfs-errno", str(refusal.errno)), ("keelfs-reason", refusal.reason), *refusal.trailers]
+    if refusal.reason == "not-leader":
         trailers.append(("keelfs-leader", leader))
-    await context.abort(code_of(told), wire.printable(str(told)), tuple(trailers))
+    await context.abort(code_of(refusal), wire.printable(str(refusal)), tuple(trailers))
 
 
 def answering(method: Callable[[Any, Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:

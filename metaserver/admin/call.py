@@ -17,24 +17,24 @@ from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
 
-#: Directory entries that a call for a dashboard's page may read to find names or sizes.
+#: How many directory entries a dashboard's polling call may read to find names or sizes.
 POLLING_ENTRIES: Final = 20_000
 
 
 @dataclass(slots=True)
 class Call:
-    """An authorized call. Handlers get it in place of gRPC's context, whose `abort` and `write` it has."""
+    """An authorized call. Handlers receive it in place of gRPC's context, whose `abort` and `write` it provides."""
 
     caller: RemoteCaller
-    grants: tuple[Grant, ...]  # under which it runs
-    tenant: Tenant | None  # if these are mount grants: the handler must confine the call with it
+    grants: tuple[Grant, ...]  # the grants under which the call runs
+    tenant: Tenant | None  # set for mount grants; the handler must use it to confine the call
     abort: Callable[..., Awaitable[Any]]
     write: Callable[[Any], Awaitable[None]]
-    is_polling: bool = False  # for a dashboard's page, which repeats it: it must be cheap, and disturb no leaseholder
+    is_polling: bool = False  # a dashboard page repeats the call, so it must be cheap and not disturb leaseholders
     #: Raises Denied or AdminError if one of `grants` is gone. Call it after each wait for leaseholders.
     require_grants: Callable[[], None] = lambda: None
     _interruption: Denied | AdminError | None = None
-    _scope: asyncio.Timeout | None = None  # while the call may be cancelled
+    _scope: asyncio.Timeout | None = None  # set while the call may be cancelled
 
     @contextlib.asynccontextmanager
     async def interruptible(self) -> AsyncIterator[None]:
@@ -49,10 +49,10 @@ class Call:
         finally:
             self._scope = None
 
-    def interrupt(self, why: Denied | AdminError) -> None:
+    def interrupt(self, error: Denied | AdminError) -> None:
         """End the call with an error, at once or after the message that is being sent."""
         if self._interruption is None:
-            self._interruption = why
+            self._interruption = error
             if self._scope is not None:
                 self._scope.reschedule(0)
 
@@ -85,7 +85,7 @@ class Call:
             return []
         if not (scopes := self.tenant.scopes(volume)):
             raise FsError(errno.ENOENT, "the grant's directory does not exist")
-        return [one.subtree.top for one in scopes]
+        return [scope.subtree.top for scope in scopes]
 
 
 class AdminConnection(NamedTuple):
@@ -93,5 +93,5 @@ class AdminConnection(NamedTuple):
 
     caller: RemoteCaller
     close: Callable[[], None]
-    on_authorized: Callable[[RemoteCaller], None]  # a call of this caller has begun, or still has its grants
+    on_authorized: Callable[[RemoteCaller], None]  # called when a call is authorized, and after each review
     holding: Callable[[int], contextlib.AbstractContextManager[None]]  # counts a request of this size as unfinished

@@ -21,39 +21,39 @@ _HIDDEN: Final = "(shown to administrators)"
 
 
 class CallRule(NamedTuple):
-    roles: tuple[Role, ...] = ()  # besides admin; the first one that the caller has applies
-    check: Callable[[Grant, Any], None] | None = None  # of these roles' requests; raises Denied
+    roles: tuple[Role, ...] = ()  # the roles allowed besides admin; the first one that the caller has applies
+    check: Callable[[Grant, Any], None] | None = None  # restricts the requests of these roles; raises Denied
     hide: Callable[[Any], None] | None = None  # removes file names from the reply to an operator
     exempt: Callable[[str, Any], bool] | None = None  # whether this name needs no grant for this request
     logged: bool = False  # the server logs who made the call
-    shows: bool = False  # it changes what mounts see or may do, so it returns when the proxies have applied it
+    shows: bool = False  # the call changes what mounts see or may do, so it waits until the proxies have applied it
     public: bool = False  # a token may make it, and any node relays it to the volume's Raft group
     at_leader: bool = False  # a public call is also relayed to that group's leader
 
 
 def authorize(method: str, name: str, grants: Sequence[Grant], request: object) -> tuple[Grant, ...]:
-    """The grants under which a call runs, all of one role; none if it needs none. Raises Denied."""
+    """Return the grants under which a call runs, which all have the same role; none if the call is exempt. Raises Denied."""
     rule = RULES.get(method)
     if rule is None:
         raise Denied(f"no role may call {method}")
     roles = (Role.ADMIN, *rule.roles)
     for role in roles:
-        if used := tuple([one for one in grants if one.role is role]):
+        if matching := tuple([grant for grant in grants if grant.role is role]):
             if rule.check is not None and role is not Role.ADMIN:
-                rule.check(used[0], request)
-            return used
+                rule.check(matching[0], request)
+            return matching
     if name and rule.exempt is not None and rule.exempt(name, request):
         return ()
-    held = " and ".join(dict.fromkeys(one.role for one in grants))
-    has = f"only the role {held}" if held else "no grant that is valid now and from this address"
+    own_roles = " and ".join(dict.fromkeys(grant.role for grant in grants))
+    rights = f"only the role {own_roles}" if own_roles else "no grant that is valid now and from this address"
     raise Denied(
-        f"{method} needs the role {' or '.join(roles)}, but {name or 'this certificate'} has {has}; "
+        f"{method} needs the role {' or '.join(roles)}, but {name or 'this certificate'} has {rights}; "
         "an administrator can change that with `keelfs grant add`"
     )
 
 
 def authorize_visit(method: str, visitor: RemoteCaller) -> None:
-    """Check that a login is good for this call at all. Raises Denied."""
+    """Check that a dashboard login may be used for this method. Raises Denied."""
     if method not in VISITS | ACTIONS:
         raise Denied(f"a login is not valid for {method}, because no dashboard makes that call")
     if method in ACTIONS and visitor.looks_only:
@@ -61,7 +61,7 @@ def authorize_visit(method: str, visitor: RemoteCaller) -> None:
 
 
 def volume_named(method: str, request: Any) -> str:
-    """The volume whose Raft group has to answer a call; empty if there is none."""
+    """Return the volume that a request names, whose Raft group must answer the call; "" if there is none."""
     if method in _OF_VOLUME:
         return str(request.name)
     volume = getattr(getattr(request, "account", request), "volume", "")
@@ -98,7 +98,7 @@ def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
 
 
 def _hide_in_mirror(reply: changelog_pb2.MirrorStatusReply) -> None:
-    reply.only[:] = [f"{one.partition('/')[0]}/..." if "/" in one else one for one in reply.only]
+    reply.only[:] = [f"{path.partition('/')[0]}/..." if "/" in path else path for path in reply.only]
 
 
 def _rows(service: str, methods: str, rule: CallRule) -> dict[str, CallRule]:
@@ -168,7 +168,7 @@ PUBLIC: Final = frozenset(method for method, rule in RULES.items() if rule.publi
 OF_CATALOG: Final = frozenset(
     _rows("Admin", "AddGrant RevokeGrant RevokeToken ListGroups SetGroup ReadCatalog SetPlace SetBackups", CallRule())
 )
-#: Besides streams, these read a volume for long, and change no file.
+#: The unary calls that may read a volume for a long time. They change no file.
 LONG_READS: Final = frozenset(
     _rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo ListPolicies RecallFiles", CallRule())
 )

@@ -30,14 +30,14 @@ from keelfs.metaserver.changelog.path_history import Moment, PathHistory
 from keelfs.metaserver.changelog.paths import NOWHERE, PastPaths, Trail
 from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, text_names, wide_times
 
-#: Shown elsewhere in a Change, or internal.
+#: Fields that are left out of the details, because they are internal or shown elsewhere in a Change.
 _HIDDEN: Final = frozenset(
     {"parent", "name", "parent2", "name2", "ino", "ino2", "cred", "secret", "data", "value", "volume_id", "session", "client"}
     | {"digest", "digests", "payload", "identity", "newer", "claims", "in_trash", "unit_parts", "next_cookies", "losses"}
     | {"path_cookies", "ticket", "stateless"}
 )
 _DETAIL_MAX: Final = 1024
-#: Two fields in the message, one in the details: nanoseconds since the epoch, without a limit.
+#: Times that take two fields in a message. The details combine them into unbounded nanoseconds since the epoch.
 _WIDE_TIMES: Final = ("atime", "mtime")
 
 #: Operations without an effect that programs could see in the files.
@@ -47,8 +47,11 @@ _REMOVING: Final = {op.declared.kind for op in types_that(Does.REMOVE_NAME) - ty
 
 
 class ChangeFilter(NamedTuple):
-    """The changes that a reader asked for. `volume`: 0 means all. `below`: an inode that must be changed or contain the change;
-    0 means anywhere. `scope`: the mount grant that confines the reader."""
+    """Selects the changes that a reader asked for.
+
+    `volume` 0 matches all volumes. `below` is an inode that must be changed or contain the change; 0 matches any. `done`
+    selects only changes with a visible effect. `scope` is the mount grant that confines the reader.
+    """
 
     volume: int = 0
     below: int = 0
@@ -57,8 +60,10 @@ class ChangeFilter(NamedTuple):
 
 
 class _Part(NamedTuple):
-    """One change: the operation's name and message, the number in its result, and whether it has changed nothing. `at_ns`,
-    `step`: the time of a step, and its place in its run."""
+    """A single change: the operation's kind and message, the number in its result, and whether it was a no-op.
+
+    For a step of a run, `at_ns` is the step's time and `step` is its position in the run.
+    """
 
     kind: str
     op: Any
@@ -71,13 +76,13 @@ class _Part(NamedTuple):
 class Describer:
     """Describes records for one reader."""
 
-    def __init__(self, txn: ReadTxn, history: PathHistory, paths: PastPaths, wanted: ChangeFilter) -> None:
+    def __init__(self, txn: ReadTxn, history: PathHistory, paths: PastPaths, change_filter: ChangeFilter) -> None:
         self._txn = txn
         self._history = history
         self._paths = paths
-        self._wanted = wanted
+        self._filter = change_filter
         self._volumes: dict[int, str] = {}
-        self.has_met_mirroring = False  # a record dates from a time when another cluster made the changes
+        self.has_met_mirroring = False  # set once a record dates from a time when this cluster was a mirror
 
     async def changes(self, record: changelog_pb2.Record) -> AsyncIterator[changelog_pb2.Change]:
         """The requested changes of a record, in order. Raises Damaged."""
@@ -87,44 +92,47 @@ class Describer:
         except DecodeError as error:
             raise Damaged(f"record {record.index} holds no entry") from error
         self.has_met_mirroring |= any(kind in ("turn_mirror", "mirror_record") for kind, _ in operations)
-        same, same_steps = frozenset(record.unchanged), frozenset(record.unchanged_steps)
+        unchanged, unchanged_steps = frozenset(record.unchanged), frozenset(record.unchanged_steps)
         positions, step_numbers = itertools.count(), enumerate(record.step_numbers)
-        async for at, (kind, op) in paced(enumerate(operations)):
-            errno = record.errnos[at] if at < len(record.errnos) else 0
-            number = record.numbers[at] if at < len(record.numbers) else 0
-            parts = [_Part(kind, op, number, at in same and (kind == "run" or _is_about_inode(op)))]
-            if not errno and at not in same:
+        async for item_index, (kind, op) in paced(enumerate(operations)):
+            errno = record.errnos[item_index] if item_index < len(record.errnos) else 0
+            number = record.numbers[item_index] if item_index < len(record.numbers) else 0
+            parts = [_Part(kind, op, number, item_index in unchanged and (kind == "run" or _is_about_inode(op)))]
+            if not errno and item_index not in unchanged:
                 if kind == "run" and record.step_numbers:
-                    steps = enumerate(zip(footprint.steps(op), step_numbers, strict=False))
-                    parts = [
-                        _Part(one, getattr(step, one), ino, n in same_steps, step.at_ns, place)
-                        for place, ((one, step), (n, ino)) in steps
-                    ]
-                parts = [single for part in parts for single in _singles(part)]
+                    parts = []
+                    steps = zip(footprint.steps(op), step_numbers, strict=False)
+                    for step_in_run, ((step_kind, step), (step_in_record, ino)) in enumerate(steps):
+                        is_unchanged = step_in_record in unchanged_steps
+                        parts.append(_Part(step_kind, getattr(step, step_kind), ino, is_unchanged, step.at_ns, step_in_run))
+                parts = [single for part in parts for single in _single_changes(part)]
             async for part in paced(parts):
                 position = next(positions)
-                is_shown = not (self._wanted.done and (errno or part.unchanged or kind in _HOUSEKEEPING))
-                if is_shown and (change := await self._change(record, at, entry, part)) is not None:
+                is_shown = not (self._filter.done and (errno or part.unchanged or kind in _HOUSEKEEPING))
+                if is_shown and (change := await self._change(record, item_index, entry, part)) is not None:
                     change.item, change.errno, change.unchanged = position, errno, part.unchanged
                     yield change
 
     async def _change(
-        self, record: changelog_pb2.Record, at: int, entry: raft_pb2.LogEntry, part: _Part
+        self, record: changelog_pb2.Record, item_index: int, entry: raft_pb2.LogEntry, part: _Part
     ) -> changelog_pb2.Change | None:
         kind, op, number = part[:3]
-        item = entry.items[at]
+        item = entry.items[item_index]
         session = item.session or getattr(op, "session", 0)
-        who = self._history.who(session)
-        volume = (
-            who.volume if who is not None else getattr(op, "volume_id", entry.volume if session or _is_about_inode(op) else 0)
-        )
-        wanted = self._wanted
-        if wanted.volume and volume != wanted.volume:
+        author = self._history.who(session)
+        if author is not None:
+            volume = author.volume
+        else:
+            volume = getattr(op, "volume_id", entry.volume if session or _is_about_inode(op) else 0)
+        change_filter = self._filter
+        if change_filter.volume and volume != change_filter.volume:
             return None
         ino = number if _is_about_inode(op) else 0
-        failed = at < len(record.errnos) and record.errnos[at] != 0
-        one, other = await self._where(kind, op, ino or _inode_of(op), Moment(record.index, at, part.step), failed=failed)
-        if wanted.below and wanted.below not in (ino, *one.through, *other.through):
+        failed = item_index < len(record.errnos) and record.errnos[item_index] != 0
+        trail, new_trail = await self._trails(
+            kind, op, ino or _inode_of(op), Moment(record.index, item_index, part.step), failed=failed
+        )
+        if change_filter.below and change_filter.below not in (ino, *trail.through, *new_trail.through):
             return None
         change = changelog_pb2.Change(
             index=record.index,
@@ -133,39 +141,39 @@ class Describer:
             volume=self._volume(volume),
             inode=ino or _inode_of(op),
             session=session,
-            client=who.client if who is not None else getattr(op, "client", ""),
-            identity=item.identity or (who.identity if who is not None else getattr(op, "identity", "")),
+            client=author.client if author is not None else getattr(op, "client", ""),
+            identity=item.identity or (author.identity if author is not None else getattr(op, "identity", "")),
             details_json=json.dumps(_details(op), ensure_ascii=False),
         )
         cred = getattr(op, "cred", None)
         if cred is not None:
             change.uid, change.gid = cred.uid, cred.gid
-        if wanted.scope is None:
-            return _with_paths(change, one.path, other.path)
-        return _confined(change, one, other, wanted.scope, wanted.below)
+        if change_filter.scope is None:
+            return _with_paths(change, trail.path, new_trail.path)
+        return _confined(change, trail, new_trail, change_filter.scope, change_filter.below)
 
-    async def _where(self, kind: str, op: Any, ino: int, when: Moment, *, failed: bool) -> tuple[Trail, Trail]:
-        """The operation's path, and its second path."""
+    async def _trails(self, kind: str, op: Any, ino: int, moment: Moment, *, failed: bool) -> tuple[Trail, Trail]:
+        """Return the trails of the operation's first and second path. NOWHERE stands for a path that it does not have."""
         paths = self._paths
         parent, name = getattr(op, "parent", 0), getattr(op, "name", b"")
         if parent and name:
-            one = await paths.of_entry(parent, name, when)
+            trail = await paths.of_entry(parent, name, moment)
             parent2, name2 = getattr(op, "parent2", 0), getattr(op, "name2", b"")
             if parent2:
-                other = await paths.of_entry(parent2, name2, when)
+                new_trail = await paths.of_entry(parent2, name2, moment)
             else:
-                other, parent2, name2 = NOWHERE, parent, name
+                new_trail, parent2, name2 = NOWHERE, parent, name
             if ino and not failed:
-                self._follow(kind, op, ino, parent2, name2, when)
-            return one, other
+                self._update_name(kind, op, ino, parent2, name2, moment)
+            return trail, new_trail
         if parent:
-            return await paths.of(parent, when), NOWHERE
-        if not (named := _inode_of(op)):
+            return await paths.of(parent, moment), NOWHERE
+        if not (op_ino := _inode_of(op)):
             return NOWHERE, NOWHERE
         other_ino = getattr(op, "ino2", 0)
-        return await paths.of(named, when), await paths.of(other_ino, when) if other_ino else NOWHERE
+        return await paths.of(op_ino, moment), await paths.of(other_ino, moment) if other_ino else NOWHERE
 
-    def _follow(self, kind: str, op: Any, ino: int, parent: int, name: bytes, when: Moment) -> None:
+    def _update_name(self, kind: str, op: Any, ino: int, parent: int, name: bytes, moment: Moment) -> None:
         """Update the cached name of the inode."""
         paths = self._paths
         if kind in _REMOVING:
@@ -173,7 +181,7 @@ class Describer:
             return
         if getattr(op, "flags", 0) & RENAME_EXCHANGE:
             paths.forget_name(parent, name)
-        paths.learn(ino, parent, name, when)
+        paths.learn(ino, parent, name, moment)
 
     def _volume(self, number: int) -> str:
         """The volume's name, or its number if it is gone."""
@@ -190,10 +198,11 @@ class Describer:
 
 
 def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, below: int) -> bytes | None:
-    """The path under which a tenant that watches the directory `below` sees a place; None if the place is hidden.
+    """Return a trail's path as a tenant that watches the directory `below` may see it, or None if it is hidden.
 
-    Nobody knows which permissions a directory had at the time. So users see only into their own directories, and their own
-    changes in directories that are gone. Each path starts with the watched directory as the user has named it."""
+    The permissions that a directory had at the time are unknown. So users see only changes in their own directories, and their
+    own changes in directories that no longer exist. Each path starts with the watched directory as the user has named it.
+    """
     if not scope.shows(trail):
         return None
     if not scope.limits_users:
@@ -210,13 +219,13 @@ def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, b
 
 
 def _confined(
-    change: changelog_pb2.Change, one: Trail, other: Trail, scope: GrantScope, below: int
+    change: changelog_pb2.Change, trail: Trail, new_trail: Trail, scope: GrantScope, below: int
 ) -> changelog_pb2.Change | None:
     """The part of a change that a tenant may see."""
-    path, new_path = _shown_path(change, one, scope, below), _shown_path(change, other, scope, below)
+    path, new_path = _shown_path(change, trail, scope, below), _shown_path(change, new_trail, scope, below)
     if path is None and new_path is None:
         return None
-    if path is None or (new_path is None and other.through):
+    if path is None or (new_path is None and new_trail.through):
         change.inode, change.details_json = 0, "{}"
     if not scope.is_own(change.identity):
         change.session, change.client = 0, ""
@@ -238,8 +247,11 @@ def _op_of(item: raft_pb2.Item) -> tuple[str, Any]:
     return inner, getattr(request, inner, request)
 
 
-def _singles(part: _Part) -> Iterator[_Part]:
-    """Split the create of a finished file. It has a `setattr` only if it shows that a program has set something."""
+def _single_changes(part: _Part) -> Iterator[_Part]:
+    """Split a `create_file` into `create`, `commit_slices` and `setattr`. Other parts are yielded unchanged.
+
+    The `setattr` is included only if the operation shows that a program has set an attribute.
+    """
     if part.kind != "create_file":
         yield part
         return
@@ -274,21 +286,21 @@ def _is_about_inode(op: Any) -> bool:
 
 
 def _details(op: Message) -> dict[str, Any]:
-    """The remaining fields: short values unchanged, lists as their length."""
-    found: dict[str, Any] = {}
+    """Return the operation's remaining fields. Long strings are truncated, and a list is replaced by its length."""
+    details: dict[str, Any] = {}
     about_name = bool(getattr(op, "parent", 0))
     for field, value in op.ListFields():
         if field.name in _HIDDEN and not (field.name == "name" and not about_name):
             continue
         if is_repeated(field):
-            found[field.name] = len(value)
+            details[field.name] = len(value)
         elif isinstance(value, bytes):
-            found[field.name] = value[:_DETAIL_MAX].decode("utf-8", "backslashreplace")
+            details[field.name] = value[:_DETAIL_MAX].decode("utf-8", "backslashreplace")
         elif isinstance(value, str):
-            found[field.name] = value[:_DETAIL_MAX]
+            details[field.name] = value[:_DETAIL_MAX]
         elif isinstance(value, int | bool | float):
-            found[field.name] = value
+            details[field.name] = value
     for time in _WIDE_TIMES:
-        if seconds := found.pop(f"{time}_s", 0):
-            found[f"{time}_ns"] = wide_times.join(seconds, found.get(f"{time}_ns", 0))
-    return found
+        if seconds := details.pop(f"{time}_s", 0):
+            details[f"{time}_ns"] = wide_times.join(seconds, details.get(f"{time}_ns", 0))
+    return details

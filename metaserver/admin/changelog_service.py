@@ -1,4 +1,4 @@
-"""The Changelog service: streams records and described changes to followers. Every node offers it.
+"""The Changelog service: streams records and described changes to readers. Every node offers it.
 
 A stream is a generator that gRPC advances when the reader has taken the previous message. So a slow reader costs no memory and
 delays nothing else. A live stream collects records for a moment between two messages, because a message costs more than a
@@ -35,11 +35,11 @@ from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 
 #: The limit on concurrent streams: each takes time on the event loop while there are many changes.
 READERS_MAX: Final = 64
-READERS_RESERVED: Final = 16  # of them, for mirrors and administrators
+READERS_RESERVED: Final = 16  # how many of these streams are reserved for mirrors and administrators
 HEARTBEAT_S: Final = 1.0
 GATHER_S: Final = 0.02
-#: A message of Watch ends with the entry that brings it to the first size, or within an entry at the second. By default, gRPC
-#: clients refuse more than 4 MiB, and could never get past such a message.
+#: A Watch message is sent after the entry that brings it to _MESSAGE_BYTES, or in the middle of an entry at _MESSAGE_BYTES_MAX.
+#: By default, gRPC clients refuse messages above 4 MiB, and could never get past one.
 _MESSAGE_BYTES: Final = 64 << 10
 _MESSAGE_BYTES_MAX: Final = 2 << 20
 
@@ -48,7 +48,7 @@ _Reader = tuple[str, bytes] | None
 
 
 class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
-    """Implements protos/changelog.proto. `changelog`: None if it is disabled."""
+    """Implements protos/changelog.proto. `changelog` is None if the changelog is disabled."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership, changelog: Changelog | None) -> None:
         super().__init__(resources, leadership)
@@ -79,10 +79,13 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
 
     @answering
     async def Sync(self, request: changelog_pb2.SyncRequest, call: Call) -> changelog_pb2.SyncReply:
-        if not request.volume and call.tenant is None:  # without a volume, `_reported` waits for no grace period
-            while wanted := (leases := self._leader_state().leases).any_grace():
-                await leases.answered(wanted)
-        await self._reported(request.volume, call)
+        # Without a volume, `_collect_journals` does not wait for grace periods, so wait for them here.
+        if not request.volume and call.tenant is None:
+            leases = self._leader_state().leases
+            while awaited := leases.any_grace():
+                await leases.answered(awaited)
+                leases = self._leader_state().leases
+        await self._collect_journals(request.volume, call)
         call.tops(request.volume)  # first, so that a tenant without a grant does not learn whether the volume exists
         if request.volume:
             self._find(request.volume)
@@ -91,14 +94,14 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     @streaming
     async def Follow(self, request: changelog_pb2.FollowRequest, context: object) -> AsyncGenerator[changelog_pb2.Batch, None]:
         if request.source_cluster:
-            async for batch in self._second_hand(request):
+            async for batch in self._source_records(request):
                 yield batch
             return
         if request.digest and request.after > self._txn.index_applied:
-            await self._current()  # this node may be behind
+            await self._read_barrier()  # this node may be behind
             if request.after > self._txn.index_applied:
-                why = f"the reader's record {request.after} is beyond the log of this cluster, which was restored or is another"
-                raise AdminError(errno.EBADMSG, "other-history", why)
+                problem = f"the reader's record {request.after} is beyond the log of this cluster"
+                raise AdminError(errno.EBADMSG, "other-history", f"{problem}, which was restored or is a different cluster")
         async for piece in self._pieces(request.after, request.digest):
             batch = changelog_pb2.Batch(index_applied=self._txn.index_applied, now_ns=machine.last_time(self._txn))
             if piece is not None:
@@ -106,34 +109,34 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                 batch.first, batch.last = piece.first, piece.last.index
             yield batch
 
-    async def _second_hand(self, request: changelog_pb2.FollowRequest) -> AsyncGenerator[changelog_pb2.Batch, None]:
-        """The source's records, unchanged. Raises AdminError when there are no more here."""
-        at = mirror.find(self._txn)
-        if at is not None and at.volumes:
+    async def _source_records(self, request: changelog_pb2.FollowRequest) -> AsyncGenerator[changelog_pb2.Batch, None]:
+        """Yield the records that this mirror received from its source, unchanged. Raises AdminError when it has no more."""
+        mirror_info = mirror.find(self._txn)
+        if mirror_info is not None and mirror_info.volumes:
             raise AdminError(errno.EAGAIN, "nothing-more", "this mirror has only some of its source's volumes")
-        found = ChainedFeed(request.source_cluster, request.after, request.digest)
+        feed = ChainedFeed(request.source_cluster, request.after, request.digest)
         async for piece in self._pieces(self._log().before(request.after_ns), b""):
-            reported, batch = self._leadership.source_report(), changelog_pb2.Batch()
-            if reported is None:
+            report, batch = self._leadership.source_report(), changelog_pb2.Batch()
+            if report is None:
                 raise AdminError(errno.EAGAIN, "not-leader", "this node does not lead a mirror")
             if piece is None:
-                found.require_more(mirror.find(self._txn), reported.trouble)
+                feed.require_more(mirror.find(self._txn), report.trouble)
             else:
-                batch = await asyncio.to_thread(found.batch, piece)
-            batch.index_applied, batch.now_ns, batch.trouble = reported.index, reported.now_ns, reported.trouble
+                batch = await asyncio.to_thread(feed.batch, piece)
+            batch.index_applied, batch.now_ns, batch.trouble = report.index, report.now_ns, report.trouble
             yield batch
 
     @streaming
     async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
         if request.once or request.from_now or requested_path(request):
-            await self._current()  # this node must have what the reader's Sync has collected
-        wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
-        if wanted.volume and (position := mirror.find(self._txn)) is not None:
-            why = f"a mirror's changelog does not show the changes of a volume; watch its source at {position.source}"
-            raise AdminError(errno.EOPNOTSUPP, "mirror", why)
-        await self._require_own_position(request, wanted.volume, log)
-        describer = Describer(self._txn, log.history, PastPaths(self._txn, log.history, call.entries_max), wanted)
+            await self._read_barrier()  # this node must have what the reader's Sync has collected
+        change_filter = await self._filter_for(request) if call.tenant is None else _tenant_filter(call.tenant, request)
+        if change_filter.volume and (position := mirror.find(self._txn)) is not None:
+            text = f"a mirror's changelog does not show the changes of a volume; watch its source at {position.source}"
+            raise AdminError(errno.EOPNOTSUPP, "mirror", text)
+        await self._require_own_position(request, change_filter.volume, log)
+        describer = Describer(self._txn, log.history, PastPaths(self._txn, log.history, call.entries_max), change_filter)
         after, digest = (log.last.index, log.last.digest) if request.from_now else (request.after, request.digest)
         yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
         until = min(request.until or log.last.index, log.last.index) if request.once else None
@@ -142,54 +145,56 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         reader = None if call.tenant is None else (call.caller.name, owner_of(call.caller).place)
         async for piece in self._pieces(after, digest, reader):
             if call.tenant is not None and call.tenant.wider:
-                call.tops(request.volume)  # raises once the token's directory is out of reach, which also ends a mount's stream
+                # Raises once the token's directory is out of reach. A mount's stream ends in that case too.
+                call.tops(request.volume)
             if piece is None:
                 yield self._changes([], after, digest)
                 continue
-            found: list[changelog_pb2.Change] = []
+            changes: list[changelog_pb2.Change] = []
             size = 0
             async for record in paced(piece.decode().records):
                 if until is not None and record.index > until:
-                    yield self._changes(found, after, digest)
+                    yield self._changes(changes, after, digest)
                     return
                 async for change in describer.changes(record):
                     if size >= _MESSAGE_BYTES_MAX:
-                        yield self._changes(found, after, digest)
-                        found, size = [], 0
-                    found.append(change)
+                        yield self._changes(changes, after, digest)
+                        changes, size = [], 0
+                    changes.append(change)
                     size += change.ByteSize()
-                if describer.has_met_mirroring and wanted.volume and not request.once:
-                    yield self._changes(found, after, digest)
-                    why = f"after position {after} this cluster was a mirror, so its changelog lacks the volume's changes"
+                if describer.has_met_mirroring and change_filter.volume and not request.once:
+                    yield self._changes(changes, after, digest)
+                    text = f"after position {after} this cluster was a mirror, so its changelog lacks the volume's changes"
                     advice = "compare the tree itself, and watch the site that owns the data now, without a position"
-                    raise AdminError(errno.ERANGE, "mirror", f"{why}; {advice}")
+                    raise AdminError(errno.ERANGE, "mirror", f"{text}; {advice}")
                 after, digest = record.index, record.digest
                 if size >= _MESSAGE_BYTES:
-                    yield self._changes(found, after, digest)
-                    found, size = [], 0
-            yield self._changes(found, after, digest)
+                    yield self._changes(changes, after, digest)
+                    changes, size = [], 0
+            yield self._changes(changes, after, digest)
             if until is not None and after >= until:
                 return
 
     async def _require_own_position(self, request: changelog_pb2.WatchRequest, volume: int, log: Changelog) -> None:
-        """Refuse a position that is from before the volume came from another Raft group, as far as its index shows that."""
+        """Refuse a position from before the volume moved to this Raft group, if that can be recognized by its index."""
         since = moves.find(self._txn, volume).since
         if request.from_now or not since:
             return
-        await self._current()
+        await self._read_barrier()
         if request.after > log.last.index or (request.after < since and not request.once):
-            why = f"the volume has moved to this Raft group at position {since}, and the other group's positions are not valid"
-            raise AdminError(errno.ERANGE, "moved", f"{why}; compare the tree itself, and watch without a position")
+            problem = f"the volume has moved to this Raft group at position {since}"
+            advice = "compare the tree itself, and watch without a position"
+            raise AdminError(errno.ERANGE, "moved", f"{problem}, and the other group's positions are not valid; {advice}")
 
     def _log(self) -> Changelog:
         if self._changelog is None:
             raise AdminError(errno.EOPNOTSUPP, "no-changelog", "this node keeps no changelog (--changelog-size 0)")
         return self._changelog
 
-    def _changes(self, found: list[changelog_pb2.Change], index: int, digest: bytes) -> changelog_pb2.Changes:
-        return changelog_pb2.Changes(changes=found, index=index, digest=digest, now_ns=machine.last_time(self._txn))
+    def _changes(self, changes: list[changelog_pb2.Change], index: int, digest: bytes) -> changelog_pb2.Changes:
+        return changelog_pb2.Changes(changes=changes, index=index, digest=digest, now_ns=machine.last_time(self._txn))
 
-    async def _wanted(self, request: changelog_pb2.WatchRequest) -> ChangeFilter:
+    async def _filter_for(self, request: changelog_pb2.WatchRequest) -> ChangeFilter:
         """The filter for a request. Raises AdminError, FsError, ReplicationError."""
         if not request.volume:
             if requested_path(request):
@@ -198,7 +203,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         try:
             volume = self._find(request.volume)
         except AdminError:
-            await self._current()  # a node that has just started may not have applied the volume's creation yet
+            await self._read_barrier()  # a node that has just started may not have applied the volume's creation yet
             volume = self._find(request.volume)
         path = requested_path(request).strip(b"/")
         if len(path) > wire.PATH_BYTES_MAX:
@@ -207,10 +212,10 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         return ChangeFilter(volume.id, below, request.effective_only)
 
     async def _pieces(self, after: int, digest: bytes, reader: _Reader = None) -> AsyncGenerator[RecordBatch | None, None]:
-        """The records after `after`, without end; None at intervals when there are no new ones. Raises AdminError."""
+        """Yield the records after index `after` indefinitely, and None as a heartbeat while idle. Raises AdminError."""
         log = self._log()
-        most, count = READERS_MAX - (READERS_RESERVED if reader else 0), len(self._readers)
-        if count >= most or (reader and not leaves_reserve(self._readers.count(reader), most - count, reserve_of(most))):
+        limit, count = READERS_MAX - (READERS_RESERVED if reader else 0), len(self._readers)
+        if count >= limit or (reader and not leaves_reserve(self._readers.count(reader), limit - count, reserve_of(limit))):
             raise AdminError(errno.EAGAIN, "too-many-readers", f"{count} readers follow this node; ask another one")
         self._readers.append(reader)
         try:
@@ -230,7 +235,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             self._readers.remove(reader)
 
 
-def _wanted_by(tenant: Tenant, request: changelog_pb2.WatchRequest) -> ChangeFilter:
+def _tenant_filter(tenant: Tenant, request: changelog_pb2.WatchRequest) -> ChangeFilter:
     """The filter for a caller with mount grants. Raises Denied, FsError."""
     below, scope = tenant.find(request.volume, requested_path(request))
     if scope.limits_users and not (below.is_dir and scope.subtree.owns(below)):

@@ -1,7 +1,7 @@
 """The administrative calls about the cluster: members, leadership, digests, state images.
 
-The rules for changes are enforced below (raft/membership.py, ClusterControl); this module makes the requests and
-reports the results.
+The Raft layer enforces the rules for membership changes (raft/membership.py, ClusterControl). This module only requests the
+changes and reports the results.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from keelfs.raft.membership import Membership
 
 _log = get_logger(__name__)
 
-#: Of a state image. The event loop copies each piece several times, and mounts wait meanwhile.
+#: The size of one piece of a state image. It is small because the event loop copies each piece several times, while mounts
+#: wait.
 PIECE_BYTES: Final = 128 << 10
 PROGRESS_S: Final = 1.0
 DIGEST_WAIT_DEFAULT_S: Final = 30.0
@@ -66,16 +67,16 @@ class ClusterAdmin(AdminPortService):
         members = self._resources.members()
         leader = self._leadership.leader
         progress = dict(cluster.progress())
-        name = self._resources.config.name or members[0].name  # a single server may have none
+        name = self._resources.config.name or members[0].name  # a single server may have no configured name
         progress[name] = PeerProgress(reachable=True, match_index=log.index_last)
         reply = admin_pb2.MembersReply(cluster_id=self._resources.cluster_id(), term=log.term, name=name)
         reply.group, reply.chosen = self._resources.config.group, log.term == self._chosen_term
         if leader is not None:
             reply.leader = leader.name
-        if (own := own_addresses(self._resources.config)) is not None:
-            reply.own.CopyFrom(admin_pb2.Addresses(**own._asdict()))
+        if (addresses := own_addresses(self._resources.config)) is not None:
+            reply.own.CopyFrom(admin_pb2.Addresses(**addresses._asdict()))
         for member in members:
-            known = progress.get(member.name, _UNKNOWN)
+            peer = progress.get(member.name, _UNKNOWN)
             reply.members.add(
                 name=member.name,
                 incarnation=member.incarnation,
@@ -83,11 +84,11 @@ class ClusterAdmin(AdminPortService):
                 client=member.client,
                 admin=member.admin,
                 voter=member.voter,
-                reachable=known.reachable,
-                unfit=known.unfit,
-                match_index=known.match_index,
-                lag=max(log.index_last - known.match_index, 0) if reply.leader == name else 0,  # only the leader can tell
-                image=known.image and admin_pb2.ImageProgress(**asdict(known.image)),
+                reachable=peer.reachable,
+                unfit=peer.unfit,
+                match_index=peer.match_index,
+                lag=max(log.index_last - peer.match_index, 0) if reply.leader == name else 0,  # only the leader can tell
+                image=peer.image and admin_pb2.ImageProgress(**asdict(peer.image)),
             )
         return reply
 
@@ -102,33 +103,38 @@ class ClusterAdmin(AdminPortService):
                 errno.EINVAL, "bad-incarnation", "a node's incarnation is the UUID that `keelfs cluster add` gave its directory"
             ) from None
         member = membership.Member(request.name, incarnation, request.peer, request.client, request.admin, voter=False)
-        return await self._change("added", member.name, lambda now: membership.add(now, member), force=False)
+        return await self._change("added", member.name, lambda current: membership.add(current, member), force=False)
 
     @answering
     async def PromoteMember(self, request: admin_pb2.MemberRequest, context: object) -> admin_pb2.MembersReply:
         """Make a learner a voter."""
         self._leader_state()
-        return await self._change("promoted", request.name, lambda now: membership.promote(now, request.name), request.force)
+        return await self._change(
+            "promoted", request.name, lambda current: membership.promote(current, request.name), request.force
+        )
 
     @answering
     async def RemoveMember(self, request: admin_pb2.MemberRequest, call: Call) -> admin_pb2.MembersReply:
         leader_state, name = self._leader_state(), NODE + request.name
         members = self._cluster.membership.members
         async with leader_state.granting:
-            if any(one.name == request.name for one in members) and grant_table.of_name(self._txn, name):
-                await leader_state.writes.call(ops.RevokeGrant(name), by=call.identity)  # first: a leader may remove itself
-            return await self._change("removed", request.name, lambda now: membership.remove(now, request.name), request.force)
+            if any(member.name == request.name for member in members) and grant_table.of_name(self._txn, name):
+                # Revoke first, because a leader that removes itself cannot write to the log afterwards.
+                await leader_state.writes.call(ops.RevokeGrant(name), by=call.identity)
+            return await self._change(
+                "removed", request.name, lambda current: membership.remove(current, request.name), request.force
+            )
 
     async def _change(
-        self, what: str, name: str, change: Callable[[Membership], Membership], force: bool
+        self, verb: str, name: str, change: Callable[[Membership], Membership], force: bool
     ) -> admin_pb2.MembersReply:
         await self._cluster.change(change, force=force)
-        _log.info(f"a node was {what}", node=name[:64], forced=force)
+        _log.info(f"a node was {verb}", node=name[:64], forced=force)
         return self.members()
 
     @answering
     async def Introduce(self, request: admin_pb2.IntroduceRequest, context: object) -> admin_pb2.MembersReply:
-        """Tell this node where to look for other members."""
+        """Give this node the peer addresses of other members."""
         if len(request.peers) > membership.MEMBERS_MAX or not all(map(membership.is_address, request.peers.values())):
             raise AdminError(errno.EINVAL, "bad-address", f"give up to {membership.MEMBERS_MAX} addresses, each as host:port")
         self._cluster.introduce(dict(request.peers))
@@ -153,20 +159,24 @@ class ClusterAdmin(AdminPortService):
         return await self._finalize(call)
 
     async def _finalize_if_new(self, call: Call) -> None:
-        """Finalize the format before a cluster's first volume: there is nothing yet to take back to an older release."""
+        """Finalize the format before a cluster's first volume, when there is no data that a downgrade would have to keep."""
         if self._txn.get(keys.FORMAT) is None:
             with contextlib.suppress(AdminError):  # `keelfs status` says when to finalize
                 await self._finalize(call)
 
     async def _finalize(self, call: Call) -> admin_pb2.FinalizeReply:
-        leader_state, before, newest = self._leader_state(), formats.of_state(self._txn), formats.NEWEST
+        leader_state = self._leader_state()
+        before, newest = formats.of_state(self._txn), formats.NEWEST
         for name, peer in self._cluster.progress().items():
             if not peer.reachable:
-                why = f"node {name} is not connected, so its release is unknown; start it, or remove it from the cluster"
-                raise AdminError(errno.EBUSY, "mixed-versions", why)
-            if (its := peer.state_format) != newest:
-                why = f"node {name} supports format {its}, and the leader {newest}; install the same release on all nodes"
-                raise AdminError(errno.EBUSY, "mixed-versions", why)
+                text = f"node {name} is not connected, so its release is unknown; start it, or remove it from the cluster"
+                raise AdminError(errno.EBUSY, "mixed-versions", text)
+            if peer.state_format != newest:
+                text = (
+                    f"node {name} supports format {peer.state_format}, and the leader {newest}; "
+                    "install the same release on all nodes"
+                )
+                raise AdminError(errno.EBUSY, "mixed-versions", text)
         if before < newest:
             result = await leader_state.writes.call(ops.RaiseFormat(newest), by=call.identity)
             if result.errno:
@@ -178,14 +188,14 @@ class ClusterAdmin(AdminPortService):
 
     @answering
     async def MarkDigest(self, request: admin_pb2.MarkDigestRequest, context: object) -> admin_pb2.MarkDigestReply:
-        """Log a marker."""
+        """Log a marker, at which every node computes a digest of its state."""
         self._leader_state()
         payload = marks.encode(marks.KeyRange(self._local.end_of(request.previous_index) or marks.shown(request.after)))
         return admin_pb2.MarkDigestReply(index=await self._local.mark(payload), state_keys=self._resources.store.stat().entries)
 
     @answering
     async def Digest(self, request: admin_pb2.DigestRequest, context: object) -> admin_pb2.DigestReply:
-        """The digest at a marker, once it is computed."""
+        """Wait for this node's digest at a marker, and return it."""
         wait_s = request.timeout_ms / 1000 or DIGEST_WAIT_DEFAULT_S
         try:
             async with asyncio.timeout(wait_s):
@@ -204,11 +214,12 @@ class ClusterAdmin(AdminPortService):
     async def SaveImage(
         self, request: admin_pb2.SaveImageRequest, context: object
     ) -> AsyncGenerator[admin_pb2.ImagePiece, None]:
-        """A state image in pieces. One at a time, because each needs the disk space of a whole state."""
+        """Stream a state image in pieces. Only one call runs at a time, because each needs disk space for a whole state."""
         if self._saving.locked():
             raise AdminError(errno.EBUSY, "busy", "another state image of this node is being saved; try again when it is done")
         async with self._saving:
-            saving, saved, sent = asyncio.create_task(self._local.save()), 0, 0
+            saving = asyncio.create_task(self._local.save())
+            saved = sent = 0
             try:
                 while not (await asyncio.wait([saving], timeout=PROGRESS_S))[0]:
                     before, saved = saved, max(saved, await asyncio.to_thread(self._local.saved_bytes))

@@ -1,4 +1,4 @@
-"""The admin calls that stream a dump, or the slices in use, from a separate process. Three more load a dump through the log.
+"""The admin calls that stream a dump or the slices in use from a child process, and those that load a dump through the log.
 
 The client of a load has the file and sends it in batches. Each batch is one log entry, with entries of other clients in
 between. Repeated calls change nothing, so a load can continue after a lost connection, with another leader, or a day later.
@@ -40,13 +40,13 @@ _log = get_logger(__name__)
 PIECE_BYTES: Final = 256 << 10
 #: The limit on concurrent dumps: together they may use one or two cores, and each may keep the state's file from reusing pages.
 DUMPS_MAX: Final = 2
-#: A process that reads the state is ended after so long without progress, because it keeps old pages in use.
+#: A process that reads the state is stopped after this long without progress, because it keeps old pages from being reused.
 STALL_S: Final = 900.0
-NODES_MAX: Final = 1024  # of a batch
+NODES_MAX: Final = 1024  # per batch
 BATCH_FIELDS_MAX: Final = 1 << 19
 
-#: Settings that are a volume's own and not its dump's.
-_OWN: Final = (
+#: Settings that a loaded volume does not inherit from its dump.
+_NOT_INHERITED: Final = (
     "uuid",
     "prefix",
     "origins",
@@ -64,7 +64,7 @@ class ReaderFailed(MetaserverError):
 
 
 class Dumps:
-    """The calls for dumps."""
+    """Implements the admin calls that dump and load volumes."""
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
@@ -75,7 +75,7 @@ class Dumps:
     async def dump(
         self, request: admin_pb2.DumpRequest, leader_state: ElectedState | None
     ) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
-        """A dump of the state as it is now or a little later. Raises AdminError, FsError."""
+        """Stream a dump of the state at the time of the call, or slightly later. Raises AdminError, FsError."""
         resources = self._resources
         if len(request.path) > wire.PATH_BYTES_MAX:
             raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
@@ -105,8 +105,8 @@ class Dumps:
         try:
             async with self._listing, contextlib.AsyncExitStack() as stack:
                 spool = None if copies else stack.enter_context(self._txn.spooling(slices_in_use.OWNERS))
-                how = str(spool.path) if spool else "copies"
-                output = reader_output(self._resources, "the search for used objects", "replica.slices_in_use", how)
+                argument = str(spool.path) if spool else "copies"
+                output = reader_output(self._resources, "the search for used objects", "replica.slices_in_use", argument)
                 async for data in await stack.enter_async_context(contextlib.aclosing(output)):
                     if spool is not None and spool.error is not None:
                         raise ReaderFailed(f"cannot write {spool.path}: {spool.error.strerror}; check the node's disk")
@@ -121,23 +121,26 @@ class Dumps:
 
     @contextlib.asynccontextmanager
     async def _snapshot(self, leader_state: ElectedState | None, volume: Volume, top: int) -> AsyncGenerator[int, None]:
-        """The number of the snapshot to dump. 0 where none can be created: at a follower or a mirror, in a damaged volume, or
-        with a full disk."""
+        """Create a temporary snapshot to dump, and yield its number.
+
+        Yield 0 if none can be created: at a follower or a mirror, in a damaged volume, or with a full disk.
+        """
         async with contextlib.AsyncExitStack() as stack:
-            one = None
+            snapshot = None
             if isinstance(leader_state, LeaderState) and leader_state.owns_data():
                 with contextlib.suppress(FsError, ReplicationError):
-                    one = (await stack.enter_async_context(leader_state.background.task_snapshots.of(volume.id, top))).snapshot
-            yield 0 if one is None else one.number
+                    view = await stack.enter_async_context(leader_state.background.task_snapshots.of(volume.id, top))
+                    snapshot = view.snapshot
+            yield 0 if snapshot is None else snapshot.number
 
     async def begin(self, leader_state: ElectedState, request: admin_pb2.BeginLoadRequest, by: str) -> admin_pb2.LoadProgress:
-        """Create a volume that waits for its nodes, or find the one that was begun with the same dump."""
+        """Create the volume into which a dump is loaded, or resume an unfinished load of the same dump."""
         name = check_volume_name(request.name)
         op = beginning(name, request.header, request.store, adopt=request.adopt)
-        begun = _require(await leader_state.writes.call(op, by=by), f"volume {name!r}")
-        volume = reads.volume(self._txn, begun.first)
-        _log.info("a volume is being loaded", volume=name, batches=begun.count)
-        return admin_pb2.LoadProgress(volume_id=begun.first, batches=begun.count, settings_json=volume.settings_json)
+        result = _require(await leader_state.writes.call(op, by=by), f"volume {name!r}")
+        volume = reads.volume(self._txn, result.first)
+        _log.info("a volume is being loaded", volume=name, batches=result.count)
+        return admin_pb2.LoadProgress(volume_id=result.first, batches=result.count, settings_json=volume.settings_json)
 
     async def load(self, leader_state: ElectedState, request: admin_pb2.LoadNodesRequest) -> admin_pb2.LoadProgress:
         """Load one batch."""
@@ -150,8 +153,8 @@ class Dumps:
             raise AdminError(errno.EINVAL, "bad-dump", f"a batch has at most {NODES_MAX} nodes")
         if self._resources.pressure.overloaded:
             await self._resources.pressure.below_limit()
-        done = _require(await leader_state.writes.call(op), f"batch {request.batch}")
-        return admin_pb2.LoadProgress(volume_id=request.volume_id, batches=done.count)
+        result = _require(await leader_state.writes.call(op), f"batch {request.batch}")
+        return admin_pb2.LoadProgress(volume_id=request.volume_id, batches=result.count)
 
     async def finish(self, leader_state: ElectedState, request: admin_pb2.FinishLoadRequest) -> str:
         """Complete the load, after which the volume can be used. Returns its name."""
@@ -161,8 +164,11 @@ class Dumps:
         return name
 
 
-async def reader_output(resources: ServerResources, what: str, module: str, *arguments: str) -> AsyncGenerator[bytes, None]:
-    """What a process of replica/state_reader.py writes. Raises ReaderFailed, and AdminError if it or the client stalls."""
+async def reader_output(resources: ServerResources, job: str, module: str, *arguments: str) -> AsyncGenerator[bytes, None]:
+    """Run `module` as a child process that reads the state (replica/state_reader.py), and yield its output.
+
+    `job` names the work in error messages. Raises ReaderFailed, or AdminError if the process or the client stalls.
+    """
     await resources.pressure.checkpoint_now()  # the process reads the state from disk
     state = str(resources.config.data_dir / "state")
     command = (*PYTHON, "-m", f"keelfs.metaserver.{module}", state, *arguments)
@@ -171,11 +177,11 @@ async def reader_output(resources: ServerResources, what: str, module: str, *arg
             while data := await process.read(PIECE_BYTES):
                 stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
                 yield data
-            said = await process.complaint()
+            error_line = await process.complaint()
             if await process.wait():
-                raise ReaderFailed(said)
+                raise ReaderFailed(error_line)
     except TimeoutError as error:
-        message = f"{what} made no progress for {STALL_S / 60:g} minutes; check the node's disk, and where the result goes"
+        message = f"{job} made no progress for {STALL_S / 60:g} minutes; check the node's disk, and where the result goes"
         raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
 
 
@@ -183,22 +189,26 @@ def beginning(name: str, encoded: bytes, store: str = "", *, adopt: bool = False
     """The first operation of a load, made from a dump's encoded header. Raises AdminError."""
     try:
         header = decoding.decode(dump_pb2.Header, encoded)
-        given = json.loads(header.settings_json)
-        settings = {key: value for key, value in given.items() if key not in _OWN}
+        dump_settings = json.loads(header.settings_json)
+        settings = {key: value for key, value in dump_settings.items() if key not in _NOT_INHERITED}
     except (DecodeError, ValueError, AttributeError) as error:
         raise AdminError(errno.EINVAL, "bad-dump", "the header of the dump is invalid") from error
     if store:
         settings["store"] = store
         if store.startswith("file:"):  # a directory has no presigned URLs
             settings["data_access"] = "direct"
-    own = uuid.uuid4().hex
-    # A prefix that no volume's name can be: what this volume writes never meets what another one wrote.
-    text = json.dumps(json.loads(fill(json.dumps(settings), own)) | {"prefix": f"{name}.{own[:8]}"})
-    origins = [LoadOrigin(one.number, one.prefix, adopt and not one.borrowed, one.last, one.uuid) for one in header.origins]
+    volume_uuid = uuid.uuid4().hex
+    filled = json.loads(fill(json.dumps(settings), volume_uuid))
+    # The prefix is unique, so that this volume's objects never collide with those of another volume.
+    text = json.dumps(filled | {"prefix": f"{name}.{volume_uuid[:8]}"})
+    origins = [
+        LoadOrigin(origin.number, origin.prefix, adopt and not origin.borrowed, origin.last, origin.uuid)
+        for origin in header.origins
+    ]
     return ops.BeginLoad(name, text, header.id, header.nodes_max, tuple(origins))
 
 
-def _require(result: ops.Result, what: str) -> ops.Result:
+def _require(result: ops.Result, subject: str) -> ops.Result:
     if result.errno:
-        raise AdminError(result.errno, "refused", f"{what}: {result.detail or os.strerror(result.errno)}")
+        raise AdminError(result.errno, "refused", f"{subject}: {result.detail or os.strerror(result.errno)}")
     return result

@@ -24,7 +24,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2, changelog_pb2
 
 _STORES_MAX: Final = 100
-#: The hints that name a faulty part. The others are about load, and about how programs use the cluster.
+#: The hint rules that indicate a faulty component. The others are about load, and about how programs use the cluster.
 _RULES: Final = [
     rule
     for rule in hints.MOUNT_RULES
@@ -37,13 +37,13 @@ async def collect(
 ) -> admin_pb2.Evidence:
     evidence = resources.vitals.described()
     evidence.leader_silent_s = resources.replicator.alone_s()
-    with contextlib.suppress(OSError):  # the disk's probe reports that
+    with contextlib.suppress(OSError):  # the disk probe reports disk errors
         evidence.disk_full = bool(resources.pressure.full) or space.room_bytes(resources) < resources.config.reserve_bytes
     if resources.changelog is not None:
         evidence.changelog_cut_at = resources.changelog.recently_cut_at
     if isinstance(leader_state, MirrorState) and (position := mirror.find(resources.store)) is not None:
         evidence.mirror.CopyFrom(leader_state.status(position))
-    with contextlib.suppress(CorruptState):  # fsck reports that
+    with contextlib.suppress(CorruptState):  # fsck reports damage
         is_paused = succession.pause(resources.store) is not None
         if leader_state is not None and (is_paused or leader_state.owns_data()):
             unfinished = switchover.unfinished(resources.store)
@@ -62,14 +62,16 @@ async def _add_mounts_and_stores(
     matches, requests, errors = [], Counter[int](), Counter[int]()
     async for session in paced(state.tables.all_sessions()):
         recent, blocking_s = session.reports.recent(now_s), state.leases.claims.blocking_s(session.id)
-        seen = hints.Seen(session, session.reports.moment, recent, now_s, __version__, state.sessions.ttl_s, "", blocking_s)
-        matches += hints.findings(seen, _RULES)
+        mount = hints.MountView(
+            session, session.reports.moment, recent, now_s, __version__, state.sessions.ttl_s, "", blocking_s
+        )
+        matches += hints.findings(mount, _RULES)
         requests[session.volume] += int(recent.store)
         errors[session.volume] += int(recent.store_errors)
     evidence.mounts.extend(hints.about_mounts(matches, lambda _: ""))
-    for reporter, why in islice(state.stores.unconfirmed_reports(), _STORES_MAX):
+    for reporter, text in islice(state.stores.unconfirmed_reports(), _STORES_MAX):
         advice = "the leader cannot confirm this, so first run `keelfs doctor` on a machine that has the store's keys"
-        evidence.mounts.add(cause="store-lost", session=reporter, text=why, advice=advice)
+        evidence.mounts.add(cause="store-lost", session=reporter, text=text, advice=advice)
     stores = []
     async for volume in paced(volumes):
         if volume.is_live and ((store := state.stores.probes.evidence(volume)).error or errors[volume.id]):
@@ -79,6 +81,9 @@ async def _add_mounts_and_stores(
 
 
 def _urgency(store: admin_pb2.StoreEvidence) -> tuple[float, float]:
-    """The leader's own long failures come first, so that neither probes under way nor reports of tenants displace them."""
+    """Return a sort key that ranks stores first by how long the leader's own probes have been failing.
+
+    Otherwise probes in progress, or the reports of tenants, could push real failures out of the list.
+    """
     failing_s = store.failing_s if store.worked_before or not store.lacks_access else 0.0
     return failing_s // store_watch.INTERVAL_S, store.mount_errors / max(store.mount_requests, 1)

@@ -59,18 +59,18 @@ from keelfs.raft.membership import SINGLE_NAME
 _log = get_logger(__name__)
 
 REVIEW_S: Final = 1.0
-#: If a stream must end, and its client does not take the current message within this time, its connection is closed.
+#: If a stream must end and its client does not read the current message within this time, its connection is closed.
 GRACE_S: Final = 3.0
 CATCH_UP_S: Final = 2.0
-#: Calls under way of one name that is neither an administrator nor a mirror.
+#: The limit on concurrent calls for each name, except administrators and mirrors.
 CALLS_PER_NAME_MAX: Final = 16
-META_CALLS_PER_NAME_MAX: Final = 256  # these count apart
-PUBLIC_BYTES_MAX: Final = 256 << 10  # of a public call's request
+META_CALLS_PER_NAME_MAX: Final = 256  # calls of the Meta service are counted separately
+PUBLIC_BYTES_MAX: Final = 256 << 10  # the largest request of a public call
 _ADDRESS_MAX: Final = 64
 
 
 class Gate(AdminPortService, grpc.aio.ServerInterceptor):
-    """Authorizes admin calls. The admin port keeps `connections` up to date, by gRPC's name of the peer."""
+    """Authorizes admin calls. The admin port maintains `connections`, which is keyed by gRPC's peer name."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
         super().__init__(resources, leadership)
@@ -83,8 +83,9 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         handler = await continuation(handler_call_details)
-        # On the wire, a unary message is a stream of one. As such, its call counts until the client has taken the reply.
-        # And gRPC would keep a unary call for ever if its request ended without a message.
+        # Serve every call as a stream; on the wire, a unary message is a stream of one. This way a call counts against the
+        # limits until the client has read the reply. Also, gRPC would keep a unary call forever if its request ended without a
+        # message.
         return grpc.stream_stream_rpc_method_handler(partial(self._serve, handler_call_details.method, handler))
 
     async def _serve(self, path: str, handler: Any, requests: AsyncIterator[bytes], context: Any) -> None:
@@ -99,7 +100,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         method, caller = path.rpartition(".")[2].replace("/", "."), connection.caller
         metadata = dict(context.invocation_metadata() or ())
         try:
-            with contextlib.ExitStack() as ending:
+            with contextlib.ExitStack() as cleanup:
                 request = (
                     _decode_each(method, handler, requests) if handler.request_streaming else _decode(method, handler, raw)
                 )
@@ -110,12 +111,13 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 if ADDRESS_KEY in metadata:
                     caller = self._visitor(caller, metadata[ADDRESS_KEY][:_ADDRESS_MAX], metadata.get(LOGIN_KEY, ""))
                     authorize_visit(method, caller)
-                self._count(method, caller, ending)
-                call = self._call(method, request, caller, await self._authorize(method, caller, request), context)
+                self._count(method, caller, cleanup)
+                grants = await self._authorize(method, caller, request)
+                call = self._call(method, request, caller, grants, context)
                 connection.on_authorized(caller)
                 route = None if handler.request_streaming else self._route(method, request, call.grants, metadata)
                 if handler.response_streaming and not caller.insecure:
-                    ending.callback(self._reviews.start(self._review(call, connection)).cancel)
+                    cleanup.callback(self._reviews.start(self._review(call, connection)).cancel)
                 if RULES[method].logged:
                     _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
                 async with call.interruptible():
@@ -124,7 +126,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                     else:
                         await self._answer(method, handler, request, call)
         except (Denied, AdminError) as error:
-            with connection.holding(len(raw or b"")):  # this waits if the client does not read
+            with connection.holding(len(raw or b"")):  # the abort blocks if the client does not read
                 await abort(self._refuse(error, caller, method) if isinstance(error, Denied) else error, self, context)
 
     async def _answer(self, method: str, handler: Any, request: Any, call: Call) -> None:
@@ -164,7 +166,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         return AdminError(errno.EACCES, "unauthenticated" if isinstance(refusal, Unauthenticated) else "denied", str(refusal))
 
     def _authenticate(self, caller: RemoteCaller, authorization: str | None, volume: str) -> RemoteCaller:
-        """The bearer of a call's token, or without one the given caller. Raises Unauthenticated, AdminError."""
+        """Return the bearer of the call's token, or `caller` if there is no token. Raises Unauthenticated, AdminError."""
         if authorization is None and (caller.name or caller.insecure):
             return caller
         scheme, _, token = (authorization or "").partition(" ")
@@ -182,19 +184,22 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         """Check the first call of a connection without a certificate, and return its token's bearer. Raises AdminError."""
         try:
             caller = self._authenticate(caller, authorization, "")
-            await self._authorize("Health.Check", caller, None)  # which any grant allows
+            await self._authorize("Health.Check", caller, None)  # any grant allows this call
         except Denied as refusal:
             raise self._refuse(refusal, caller, "connect") from refusal
         return caller
 
     def has_grant(self, caller: RemoteCaller) -> bool:
-        """Whether the caller may make any call now."""
+        """Whether the caller currently has any usable grant."""
         with contextlib.suppress(Denied, CorruptState):
             return bool(self._policy.call_grants(caller))
         return False
 
     def _route(self, method: str, request: Any, grants: tuple[Grant, ...], metadata: Mapping[str, str]) -> relay.Route | None:
-        """Where to relay a call; None if this node answers. That needs no majority. Raises AdminError, such as a referral."""
+        """Return where to relay a call, or None if this node answers it.
+
+        Routing needs no majority. Raises AdminError, which may be a referral.
+        """
         is_automatic = method in PUBLIC and RELAY[0] not in metadata
         if group := self._other_group(method, request, grants):
             if not is_automatic:
@@ -208,18 +213,21 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         return relay.Route((leader.admin,), lambda: not is_automatic or self.leader_admin() == leader.admin)
 
     def _other_group(self, method: str, request: object, grants: tuple[Grant, ...]) -> int:
-        """The Raft group that has to answer; 0 if it is this one, or if the caller may not know."""
+        """Return the Raft group that must answer; 0 if it is this one, or if the caller may not learn the volume's group."""
         is_local = isinstance(request, admin_pb2.ListGroupsRequest) and request.local
         if method in OF_CATALOG and self._resources.config.group != FIRST and not is_local:
             return FIRST
         volume = volume_named(method, request)
-        is_told = self._leadership.opened_s is not None and referrals.may_know(grants, volume)
-        return referrals.other_home(self._resources, volume) if is_told else 0
+        may_refer = self._leadership.opened_s is not None and referrals.may_know(grants, volume)
+        return referrals.other_home(self._resources, volume) if may_refer else 0
 
     def _watch_moves(self, method: str, request: object) -> Callable[[], None]:
-        """A function that raises a referral if the call's volume has left since, so that the call may have missed keys."""
+        """Return a function that raises a referral if the call's volume has moved in the meantime.
+
+        After a move, a long read may have missed keys.
+        """
         name = volume_named(method, request)
-        with contextlib.suppress(FsError, CorruptState):  # the call itself meets these, and reports them
+        with contextlib.suppress(FsError, CorruptState):  # the handler reports these errors
             if name and referrals.has_groups(self._resources):
                 volume = reads.volume_by_name(self._txn, name).id
                 return partial(self._require_unmoved, volume, moves.find(self._txn, volume).moves)
@@ -246,31 +254,37 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     def is_trusted(self, caller: RemoteCaller) -> bool:
         """Whether the caller is an administrator or a mirror, which may have many and large calls."""
-        return caller.limit is None and any(one.role in (Role.ADMIN, Role.MIRROR) for one in self._policy.grants(caller))
+        return caller.limit is None and any(grant.role in (Role.ADMIN, Role.MIRROR) for grant in self._policy.grants(caller))
 
-    def _count(self, method: str, caller: RemoteCaller, ending: contextlib.ExitStack) -> None:
+    def _count(self, method: str, caller: RemoteCaller, cleanup: contextlib.ExitStack) -> None:
+        """Count a call against its caller's limit until `cleanup` exits. Raises AdminError at the limit."""
         if self.is_trusted(caller):
             return
-        if caller.issuer and not self.has_grant(caller):  # any client can sign a token in another's name
+        # Any client can sign a token in another's name. Charge such a call to the issuer, or it could use up the limit of the
+        # other name.
+        if caller.issuer and not self.has_grant(caller):
             caller = replace(caller, identity=caller.issuer)
-        running, most = (self._running_meta, META_CALLS_PER_NAME_MAX) if method in META else (self._running, CALLS_PER_NAME_MAX)
-        if not running.has_room(caller, 1, most):
-            limit = f"the limit is {most} for a name, and half of that for a token"
+        if method in META:
+            running, calls_max = self._running_meta, META_CALLS_PER_NAME_MAX
+        else:
+            running, calls_max = self._running, CALLS_PER_NAME_MAX
+        if not running.has_room(caller, 1, calls_max):
+            limit = f"the limit is {calls_max} for a name, and half of that for a token"
             raise AdminError(errno.EAGAIN, "too-many-calls", f"too many calls are under way at this node ({limit}); try again")
         running.add(caller, 1)
-        ending.callback(running.add, caller, -1)
+        cleanup.callback(running.add, caller, -1)
 
     async def _authorize(self, method: str, caller: RemoteCaller, request: object) -> tuple[Grant, ...]:
-        """The grants under which a call runs. Raises Denied, or AdminError if this node cannot tell."""
+        """Return the grants under which a call runs. Raises Denied, or AdminError if this node cannot check them."""
         volume = volume_named(method, request)
         try:
             grants = authorize(method, caller.name, self._policy.call_grants(caller, volume), request)
-            # A tenant may have a new grant for another directory. Its calls about files need a majority anyway.
-            # For Meta, the leader's session checks the grant.
+            # For a tenant, catch up even after a success: it may have a new grant for another directory, and its calls about
+            # files need a majority anyway. Meta calls skip this, because the leader's session checks the grant.
             if method in META or not (grants and grants[0].role is Role.MOUNT and Role.OPERATOR not in RULES[method].roles):
                 return grants
         except Denied as refusal:
-            if isinstance(refusal, Unauthenticated):  # no newer state would change that
+            if isinstance(refusal, Unauthenticated):  # catching up cannot make the credentials valid
                 raise
         self.require_ready()
         try:
@@ -282,24 +296,25 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         return authorize(method, caller.name, self._policy.call_grants(caller, volume), request)
 
     def _require_grants(
-        self, method: str, request: object, caller: RemoteCaller, used: tuple[Grant, ...], wider: tuple[Grant, ...]
+        self, method: str, request: object, caller: RemoteCaller, initial_grants: tuple[Grant, ...], wider: tuple[Grant, ...]
     ) -> None:
         """Check that a caller still has the grants under which its call began. Raises Denied, AdminError."""
         grants = self._policy.call_grants(caller, volume_named(method, request))
-        if not set(used) <= set(grants) or (wider and not set(wider) <= set(self._policy.grants(caller))):
+        if not set(initial_grants) <= set(grants) or (wider and not set(wider) <= set(self._policy.grants(caller))):
             authorize(method, caller.name, grants, request)
             raise AdminError(errno.EAGAIN, "grant-changed", f"the grants of {caller.name} have changed; try again")
 
     async def _review(self, call: Call, connection: AdminConnection) -> None:
         """Watch the grants of a streaming call, and end the call when one of them is gone."""
         try:
-            while True:  # grants also expire
+            while True:  # poll, because grants also expire without a change of the state
                 call.require_grants()
                 connection.on_authorized(call.caller)
                 await asyncio.sleep(REVIEW_S)
         except (Denied, AdminError) as refusal:
             call.interrupt(refusal)
-        # A follower's connection also carries the calls of others. Its own review closes that of the caller.
+        # Do not close the connection of a relaying follower, which also carries other clients' calls. The follower's own review
+        # closes the caller's connection.
         if (call.caller.dashboard or call.caller).relay is None:
             await asyncio.sleep(GRACE_S)
             connection.close()

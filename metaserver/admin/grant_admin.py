@@ -48,7 +48,7 @@ class GrantAdmin(AdminPortService):
         await self._require_source()
         grant = grants.decode(request.grant_json)
         if grant.role is Role.MOUNT:  # the new terms may forbid changes that are still in a journal
-            await self._reported("" if grant.volume == ALL_VOLUMES else grant.volume)
+            await self._collect_journals("" if grant.volume == ALL_VOLUMES else grant.volume)
         result = await self._apply(ops.AddGrant(grants.encode(grant)), call)
         _log.info("grant added", grant=grants.encode(grant))
         warnings = [*self._warnings(grant), *filter(None, [await self._unconfirmed()])]
@@ -56,15 +56,15 @@ class GrantAdmin(AdminPortService):
 
     @answering
     async def ListGrants(self, request: admin_pb2.ListGrantsRequest, context: object) -> admin_pb2.ListGrantsReply:
-        await self._current()
+        await self._read_barrier()
         if not request.name:
             return admin_pb2.ListGrantsReply(grants_json=map(grants.encode, grant_table.every(self._txn)))
         leader_state = self._leader_state()
-        own = [one for one in leader_state.sessions if RemoteCaller(one.identity).name == request.name]
+        sessions = [session for session in leader_state.sessions if RemoteCaller(session.identity).name == request.name]
         return admin_pb2.ListGrantsReply(
             grants_json=map(grants.encode, grant_table.of_name(self._txn, request.name)),
-            sessions=[one async for one in status.sessions(self._txn, leader_state, own)],
-            other_groups=[one for one in self._known_groups() if one.number != self._resources.config.group],
+            sessions=[session async for session in status.sessions(self._txn, leader_state, sessions)],
+            other_groups=[group for group in self._known_groups() if group.number != self._resources.config.group],
         )
 
     @answering
@@ -76,15 +76,18 @@ class GrantAdmin(AdminPortService):
         async with self._revoking:
             await self._require_source()
             subject = request.role, request.volume, request.path
-            gone = [one for one in grant_table.of_name(self._txn, request.name) if not request.role or one.subject == subject]
-            if not request.force and any(map(self._administers, gone)):
+            matching = [
+                grant for grant in grant_table.of_name(self._txn, request.name) if not request.role or grant.subject == subject
+            ]
+            if not request.force and any(map(self._is_active_admin, matching)):
                 self._require_other_admin(request.name)
             op = ops.RevokeGrant(request.name, *subject) if request.role else ops.RevokeGrant(request.name)
-            if revoked := list(map(grants.encode, gone)):
-                await self._revoke(op, call, gone=gone)
+            if revoked := list(map(grants.encode, matching)):
+                await self._revoke(op, call, revoked_grants=matching)
                 _log.info("grants revoked", grants=revoked)
-        if why := await self._unconfirmed():  # also for a repeated call: ENOENT would say that the grant is gone everywhere
-            raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
+        # Check this for a repeated call too, because ENOENT would imply that the grant is revoked in all Raft groups.
+        if warning := await self._unconfirmed():
+            raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {warning}")
         if not revoked:
             raise AdminError(
                 errno.ENOENT, "no-grant", f"{request.name[:80]!r} has no such grant; `keelfs grant list` shows all"
@@ -104,19 +107,23 @@ class GrantAdmin(AdminPortService):
             if call.caller.name != token.issuer:
                 raise Denied(f"only an administrator and {token.issuer}, who has issued this token, may revoke it")
             if not revoked_tokens.has_capacity(self._txn, token.id, now_s):
-                why = f"{token.issuer} has too many revoked tokens that have not expired; ask an administrator to revoke it"
-                raise AdminError(errno.E2BIG, "too-many-tokens", f"the token stays valid: {why}, and use a shorter --ttl")
+                text = f"{token.issuer} has too many revoked tokens that have not expired; ask an administrator to revoke it"
+                raise AdminError(errno.E2BIG, "too-many-tokens", f"the token stays valid: {text}, and use a shorter --ttl")
         if not (was_revoked := revoked_tokens.contains(self._txn, token.id)):
             await self._revoke(ops.RevokeToken(token.id, max(token.expires_s, 0), now_s), call, token_id=token.id)
             _log.info("token revoked", identity=token.identity, by=call.identity)
-        if why := await self._unconfirmed():
-            raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
+        if text := await self._unconfirmed():
+            raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {text}")
         return admin_pb2.RevokeTokenReply(was_revoked=was_revoked)
 
     @answering
     async def MissingCopies(self, request: admin_pb2.MissingCopiesRequest, call: Call) -> admin_pb2.MissingCopiesReply:
-        """Answer at once, so that waiting callers do not use up the calls that their name needs for further revocations."""
-        await self._current()
+        """Report whether the backups or any mirrors still lack a changelog record.
+
+        The call does not wait for them. Waiting callers would use up the concurrent calls that their name needs for further
+        revocations.
+        """
+        await self._read_barrier()
         leader_state, index = self._owner_state(), request.index or self._resources.last_record()
         if is_admin := call.role is Role.ADMIN:  # a tenant must not decide how often the leader uploads
             with contextlib.suppress(FsError):
@@ -134,9 +141,9 @@ class GrantAdmin(AdminPortService):
         """Wait until the other Raft groups have the change. Returns a message if some do not."""
         if not catalog.exists(self._txn):
             return ""
-        missing = [one.number for one in catalog.groups(self._txn)[1:]]
+        missing = [group.number for group in catalog.groups(self._txn)[1:]]
         if self._leadership.leader_state is not None:
-            missing = await self._original().unconfirmed()
+            missing = await self._original_catalog().unconfirmed()
         if not missing:
             return ""
         return (
@@ -144,14 +151,17 @@ class GrantAdmin(AdminPortService):
             "reach the first group; check them with `keelfs cluster group list`"
         )
 
-    async def _revoke(self, op: ops.Op, call: Call, *, gone: Sequence[Grant] = (), token_id: str = "") -> None:
-        """Revoke grants, or a token by its ID. If the log is full, suspend them and fail: a client must not keep its access by
-        filling the log."""
+    async def _revoke(self, op: ops.Op, call: Call, *, revoked_grants: Sequence[Grant] = (), token_id: str = "") -> None:
+        """Revoke grants, or a token by its ID.
+
+        If the log is full, suspend them in memory and raise AdminError. Otherwise a client could keep its access by filling the
+        log.
+        """
         try:
             with ignoring(errno.ENOSPC, of=FsError):
                 await self._apply(op, call)
                 return
-            if call.role is Role.ADMIN:  # a tenant could use it up
+            if call.role is Role.ADMIN:  # a tenant must not be able to use up the ballast
                 self._ballast.release_for_emergency()
             await self._apply(op, call)
         except FsError as error:
@@ -159,10 +169,10 @@ class GrantAdmin(AdminPortService):
                 raise
             supervision, policy = self._leader_state().supervision, self._resources.policy
             if call.role is not Role.ADMIN and len(policy.suspended_grants) + len(policy.suspended_tokens) >= SUSPENDED_MAX:
-                why = f"the token is not revoked: {error.detail}; ask an administrator to revoke it"
-                raise AdminError(errno.ENOSPC, "disk", why) from error
-            policy.suspended_grants.update(gone)
-            for name in {one.name for one in gone}:
+                message = f"the token is not revoked: {error.detail}; ask an administrator to revoke it"
+                raise AdminError(errno.ENOSPC, "disk", message) from error
+            policy.suspended_grants.update(revoked_grants)
+            for name in {grant.name for grant in revoked_grants}:
                 supervision.review_name(name)
             if token_id:
                 policy.suspended_tokens.add(token_id)
@@ -176,9 +186,9 @@ class GrantAdmin(AdminPortService):
 
     async def _require_source(self) -> None:
         self._leader_state()
-        await self._current()
-        if (followed := mirror.find(self._txn)) is not None:
-            message = f"this cluster is a mirror, and has the grants of its source; change them at {followed.source}"
+        await self._read_barrier()
+        if (mirror_info := mirror.find(self._txn)) is not None:
+            message = f"this cluster is a mirror, and has the grants of its source; change them at {mirror_info.source}"
             raise AdminError(errno.EROFS, "mirror", message)
 
     async def _apply(self, op: ops.Op, call: Call) -> ops.Result:
@@ -186,13 +196,13 @@ class GrantAdmin(AdminPortService):
         require_success(result)
         return result
 
-    def _administers(self, grant: Grant) -> bool:
+    def _is_active_admin(self, grant: Grant) -> bool:
         policy = self._resources.policy
         ended = grant.has_expired(policy.clock()) or grant in policy.suspended_grants
         return grant.role is Role.ADMIN and not ended and not grant.name.startswith(NODE)
 
     def _require_other_admin(self, name: str) -> None:
-        if not any(self._administers(one) and one.name != name for one in grant_table.every(self._txn)):
+        if not any(self._is_active_admin(grant) and grant.name != name for grant in grant_table.every(self._txn)):
             message = (
                 f"{name} is the last administrator; add another one first. With --force, only the certificates of the nodes "
                 "can administer the cluster"

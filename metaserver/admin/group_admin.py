@@ -26,8 +26,9 @@ from keelfs.protos import admin_pb2
 _log = get_logger(__name__)
 
 _PORT_MAX: Final = 65535
-#: The first group keeps to its own numbers before another one takes any.
-_BEGINNING: Final[tuple[ops.Op, ...]] = (ops.JoinCatalog(FIRST, ()), ops.SetGroup(FIRST, (), "", False))
+#: The operations that create the catalog. The first group must be confined to its own numbers before another group allocates
+#: any.
+_CREATE_CATALOG: Final[tuple[ops.Op, ...]] = (ops.JoinCatalog(FIRST, ()), ops.SetGroup(FIRST, (), "", False))
 
 
 class GroupAdmin(ClusterAdmin):
@@ -42,72 +43,95 @@ class GroupAdmin(ClusterAdmin):
         if request.local:
             return admin_pb2.ListGroupsReply(groups=self._known_groups(), own=self._resources.config.group)
         leader_state = self._leader_state() if request.at_leader else self._leadership.leader_state
-        kept = leader_state.catalog if leader_state is not None and isinstance(leader_state.catalog, Original) else None
-        return admin_pb2.ListGroupsReply(groups=original.described(self._resources, kept))
+        leader_catalog = (
+            leader_state.catalog if leader_state is not None and isinstance(leader_state.catalog, Original) else None
+        )
+        return admin_pb2.ListGroupsReply(groups=original.described(self._resources, leader_catalog))
 
     @answering
     async def SetGroup(self, request: admin_pb2.SetGroupRequest, call: Call) -> admin_pb2.RaftGroup:
         async with self._setting_group:
             writes = self._leader_state().writes
             await self._finalize_if_new(call)
-            op = self._group_wanted(request)
-            for step in (op,) if catalog.group(self._txn, FIRST) else (*_BEGINNING, op):
+            op = self._set_group_op(request)
+            for step in (op,) if catalog.group(self._txn, FIRST) else (*_CREATE_CATALOG, op):
                 require_success(await writes.call(step, by=call.identity))
         _log.info("Raft group set", number=op.number, nodes=op.nodes, draining=op.draining)
-        return next(one for one in original.described(self._resources, self._original()) if one.number == op.number)
+        return next(
+            group for group in original.described(self._resources, self._original_catalog()) if group.number == op.number
+        )
 
-    def _group_wanted(self, request: admin_pb2.SetGroupRequest) -> ops.SetGroup:
-        """Check a request, and build its operation. A new group's founder is this node, if a member, or else its first node."""
-        members, known = {one.name: one for one in self._resources.members()}, catalog.groups(self._txn)
-        number, nodes = request.number or max(len(known), FIRST) + 1, tuple(dict.fromkeys(request.nodes))
-        ports = [addresses.shifted(at, FIRST, number) for one in members.values() for at in (one.client, one.admin, one.peer)]
-        in_part = ", ".join(one.cluster[:8] for one in positions.all_positions(self._txn) if one.holdings.in_part and not known)
+    def _set_group_op(self, request: admin_pb2.SetGroupRequest) -> ops.SetGroup:
+        """Validate a SetGroup request, and build its operation.
+
+        A new group's founder is this node if it is a member of the group, and otherwise the group's first node.
+        """
+        members = {member.name: member for member in self._resources.members()}
+        groups = catalog.groups(self._txn)
+        number = request.number or max(len(groups), FIRST) + 1
+        nodes = tuple(dict.fromkeys(request.nodes))
+        ports = [
+            addresses.shifted(address, FIRST, number)
+            for member in members.values()
+            for address in (member.client, member.admin, member.peer)
+        ]
+        in_part = ", ".join(
+            position.cluster[:8] for position in positions.all_positions(self._txn) if position.holdings.in_part and not groups
+        )
         refusals = {
             f"the mirror {in_part} was created with --volume, and cannot follow several Raft groups. Stop it, and run `keelfs "
             "mirror forget`; a new mirror with --store and --only copies the data of single volumes": in_part,
             f"a cluster has at most {GROUPS_MAX} Raft groups": number > GROUPS_MAX,
-            f"there is no Raft group {number}; `keelfs cluster group list` shows them": number > max(len(known), FIRST) + 1,
+            f"there is no Raft group {number}; `keelfs cluster group list` shows them": number > max(len(groups), FIRST) + 1,
             "the first Raft group is on all nodes; change them with `keelfs cluster add`": number == FIRST and nodes,
             f"--nodes names an unknown node. The cluster has {', '.join(members)}; add others with `keelfs cluster add`": (
                 set(nodes) - set(members)
             ),
             f"the ports of Raft group {number} would be above {_PORT_MAX}": any(
-                int(at.rpartition(":")[2]) > _PORT_MAX for at in ports if at
+                int(address.rpartition(":")[2]) > _PORT_MAX for address in ports if address
             ),
         }
-        if why := next((text for text, applies in refusals.items() if applies), ""):
-            raise AdminError(errno.EINVAL, "refused", why)
-        before, own = catalog.group(self._txn, number), self._resources.config.name
-        founder = members[nodes[0]].incarnation if nodes and own not in nodes else self._resources.replicator.identity.node_id
-        return ops.SetGroup(number, nodes, before.founder if before is not None else founder, request.draining)
+        if message := next((text for text, applies in refusals.items() if applies), ""):
+            raise AdminError(errno.EINVAL, "refused", message)
+        existing, own_name = catalog.group(self._txn, number), self._resources.config.name
+        founder = (
+            members[nodes[0]].incarnation if nodes and own_name not in nodes else self._resources.replicator.identity.node_id
+        )
+        return ops.SetGroup(number, nodes, existing.founder if existing is not None else founder, request.draining)
 
     @answering
     async def ReadCatalog(self, request: admin_pb2.ReadCatalogRequest, context: object) -> admin_pb2.ReadCatalogReply:
-        kept = self._original()
-        await self._current()  # a deposed leader must not take a group's copy back
-        return await kept.answer(request)
+        leader_catalog = self._original_catalog()
+        await self._read_barrier()  # otherwise a deposed leader could roll back a group's copy of the catalog
+        return await leader_catalog.answer(request)
 
     @answering
     async def SetPlace(self, request: admin_pb2.SetPlaceRequest, call: Call) -> admin_pb2.SetPlaceReply:
         name, writes = request.name[:256], self._leader_state().writes
         op = Place(request.group, request.moves, request.created_ns).op(name, How.RELEASE if request.release else How.REGISTER)
         result = await writes.call(op, by=call.identity)
-        if result.errno == errno.EEXIST and (here := catalog.local_place(self._txn, name)) is not None:
+        if result.errno == errno.EEXIST and (local_place := catalog.local_place(self._txn, name)) is not None:
             # The first group's own volumes have no place. Record one, so that the caller learns that its volume is outdated.
-            await writes.call(here.op(name, How.REGISTER))
+            await writes.call(local_place.op(name, How.REGISTER))
         require_success(result)
         return admin_pb2.SetPlaceReply()
 
-    async def _place(self, name: str, wanted: int = 0) -> None:
-        """Return if this group is to create the volume. Otherwise raise a referral, to the first group or from it."""
-        kept, own = self._leader_state().catalog, self._resources.config.group
+    async def _require_placed_here(self, name: str, group: int = 0) -> None:
+        """Return if this Raft group should create the volume, and otherwise raise a referral.
+
+        The first group refers the caller to the group that it has chosen, and any other group refers it to the first. `group`
+        is the group that the caller asked for, or 0.
+        """
+        leader_catalog, own_group = self._leader_state().catalog, self._resources.config.group
         if not referrals.has_groups(self._resources):
-            if wanted > FIRST:
+            if group > FIRST:
                 raise AdminError(errno.EINVAL, "refused", "this cluster has one Raft group; see `keelfs cluster group add`")
             return
-        if isinstance(kept, Original):
-            if (home := await kept.reserve(name, wanted)) != own:
+        if isinstance(leader_catalog, Original):
+            if (home := await leader_catalog.reserve(name, group)) != own_group:
                 raise referrals.for_call(self._resources, home)
-        elif catalog.local_place(self._txn, name) is None and not (catalog.may_create(self._txn, name) and wanted in (0, own)):
-            await kept.settle(name)  # the place may be that of a destroyed volume
+        elif catalog.local_place(self._txn, name) is None and not (
+            catalog.may_create(self._txn, name) and group in (0, own_group)
+        ):
+            await leader_catalog.settle(name)  # the place may be that of a destroyed volume
             raise referrals.for_call(self._resources, FIRST)

@@ -1,4 +1,4 @@
-"""Known causes of trouble: tables of rules about a mount and about the leader, and hints about directories and limits.
+"""Hints about known problems of mounts, the leader, directories and limits.
 
 A hint has one sentence that says what is wrong, and one that says what to do. docs/reference/json.md lists the causes.
 """
@@ -22,15 +22,15 @@ from keelfs.protos.admin_pb2 import Overhead
 
 _T = TypeVar("_T")
 
-#: If more mounts have the same trouble, they share one hint.
+#: If more mounts than this have the same problem, they share one hint.
 NAMED_MAX: Final = 3
 CONTENDED_MOUNTS: Final = 3
-CONTENDED_PER_S: Final = 1.0  # changes
-_BUSY: Final = 0.9  # of a core
-_WAITING: Final = 0.1  # programs wait for at least this share of the time
+CONTENDED_PER_S: Final = 1.0  # changes per second
+_BUSY: Final = 0.9  # the share of a core from which a process counts as CPU-bound
+_WAITING: Final = 0.1  # a latency counts only if programs wait for at least this share of the time
 
 
-class Seen(NamedTuple):
+class MountView(NamedTuple):
     """A mount as the leader sees it at `now_s`. `version` and `ttl_s` are the leader's."""
 
     session: LiveSession
@@ -39,8 +39,8 @@ class Seen(NamedTuple):
     now_s: float
     version: str
     ttl_s: float
-    claim: str = ""  # of Kubernetes
-    blocking_s: float = 0.0  # for how long changes of others have waited for its journal
+    claim: str = ""  # the mount's Kubernetes claim, if any
+    blocking_s: float = 0.0  # how long the changes of other mounts have waited for its journal
 
     @property
     def silent_s(self) -> float:
@@ -61,7 +61,10 @@ class Leader(NamedTuple):
 
 
 class HintRule(NamedTuple, Generic[_T]):
-    """A hint that applies if `measure` is at least `limit`. `text` is formatted with that `value` and the subject, `it`."""
+    """A hint that applies if `measure` is at least `limit`.
+
+    `text` is formatted with the measured `value` and with the subject, which is `mount` or `leader`.
+    """
 
     cause: str
     measure: Callable[[_T], float]
@@ -70,78 +73,78 @@ class HintRule(NamedTuple, Generic[_T]):
     advice: str
 
 
-def _silence_s(it: Seen) -> float:
-    if it.session.is_stateless:
+def _silence_s(mount: MountView) -> float:
+    if mount.session.is_stateless:
         return 0.0
-    return it.silent_s if it.session.stream is None or it.silent_s > it.ttl_s / 2 else 0.0
+    return mount.silent_s if mount.session.stream is None or mount.silent_s > mount.ttl_s / 2 else 0.0
 
 
-def _store_wait_s(it: Seen) -> float:
+def _store_wait_s(mount: MountView) -> float:
     """How long a mount's programs wait for the store. Slow background uploads do not count while no program waits."""
-    recent, longest_s = it.recent, it.moment.longest_store_wait_ms / 1000
+    recent, longest_s = mount.recent, mount.moment.longest_store_wait_ms / 1000
     usual_s = mean_s(recent.store, recent.store_s) if recent.per_s(recent.operations_s) >= _WAITING else 0.0
     return max(usual_s, longest_s if longest_s >= 2.0 else 0.0)
 
 
-def _meta_wait_ms(it: Seen) -> float:
-    recent = it.recent
+def _meta_wait_ms(mount: MountView) -> float:
+    recent = mount.recent
     return 1000 * mean_s(recent.meta, recent.meta_s) if recent.per_s(recent.meta_s) >= _WAITING else 0.0
 
 
-def _recall_s(it: Seen) -> float:
-    at_s, seconds = it.session.slow_recall
-    return seconds if it.now_s - at_s < 2 * WINDOW_S else 0.0
+def _recall_s(mount: MountView) -> float:
+    at_s, seconds = mount.session.slow_recall
+    return seconds if mount.now_s - at_s < 2 * WINDOW_S else 0.0
 
 
-#: The texts follow the mount's name.
-MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
+#: Each text completes a sentence that begins with the mount's name.
+MOUNT_RULES: Final[tuple[HintRule[MountView], ...]] = (
     HintRule(
         "store-errors",
-        lambda it: it.recent.store_errors,
+        lambda mount: mount.recent.store_errors,
         1,
-        "gets errors from its object store ({value:.0f} in the last {it.recent.span_s:.0f} s)",
+        "gets errors from its object store ({value:.0f} in the last {mount.recent.span_s:.0f} s)",
         "Read the error in the mount's log, and check the store, its address, its free space and the mount's credentials.",
     ),
     HintRule(
         "io-errors",
-        lambda it: it.recent.errors,
+        lambda mount: mount.recent.errors,
         1,
-        "returns I/O errors to programs ({value:.0f} in the last {it.recent.span_s:.0f} s)",
+        "returns I/O errors to programs ({value:.0f} in the last {mount.recent.span_s:.0f} s)",
         "Read the reason in the mount's log; `keelfs fsck` finds missing or damaged data.",
     ),
     HintRule(
         "cache-disk-out",
-        lambda it: it.moment.cache_disks_out,
+        lambda mount: mount.moment.cache_disks_out,
         1,
         "has taken out {value:.0f} of its cache disks",
         "Read the reason in the mount's log, and check the disk; the mount uses it again as soon as it works.",
     ),
     HintRule(
         "cache-disk-full",
-        lambda it: it.moment.cache_disks_full,
+        lambda mount: mount.moment.cache_disks_full,
         1,
         "cannot cache on {value:.0f} of its cache disks, for lack of free space",
         "Free space or inodes on the disk, or mount with a lower --cache-free or another --cache-dir.",
     ),
     HintRule(
         "cache-disk-damaged",
-        lambda it: it.moment.cache_disks_damaged,
+        lambda mount: mount.moment.cache_disks_damaged,
         1,
         "has found damaged blocks on {value:.0f} of its cache disks, and reads them from the store",
         "Check the disk that the mount's log names, unless the machine has lost power.",
     ),
     HintRule(
         "mount-lacks-key",
-        lambda it: it.moment.lacks_key,
+        lambda mount: mount.moment.lacks_key,
         1,
         "lacks the volume's new key",
         "Add the key to its key file; the mount reads it again when it next needs the key.",
     ),
     HintRule(
         "cache-member-failing",
-        lambda it: bool(it.moment.failing_members),
+        lambda mount: bool(mount.moment.failing_members),
         1,
-        "avoids {it.moment.failing_members} in its cache group",
+        "avoids {mount.moment.failing_members} in its cache group",
         "Read the reason in the mount's log, and check that member and the network to it.",
     ),
     HintRule(
@@ -160,9 +163,9 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
     ),
     HintRule(
         "mount-blocks",
-        lambda it: it.blocking_s,
+        lambda mount: mount.blocking_s,
         1,
-        "(session {it.session.id}) may have unsent changes, and has blocked other mounts for {value:.0f} s",
+        "(session {mount.session.id}) may have unsent changes, and has blocked other mounts for {value:.0f} s",
         "Bring it back or wait until its session expires; if it is dead, run `keelfs client evict URL SESSION`.",
     ),
     HintRule(
@@ -174,7 +177,7 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
     ),
     HintRule(
         "request-stuck",
-        lambda it: it.moment.longest_wait_ms / 1000,
+        lambda mount: mount.moment.longest_wait_ms / 1000,
         10,
         "has left a program waiting for {value:.0f} s",
         "Run `keelfs client profile` on its machine, and read the mount's log.",
@@ -188,16 +191,16 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
     ),
     HintRule(
         "mount-cpu-bound",
-        lambda it: it.recent.per_s(it.recent.cpu_s),
+        lambda mount: mount.recent.per_s(mount.recent.cpu_s),
         _BUSY,
         "is limited by its CPU: it uses {value:.0%} of a core",
         "Find the busy program with `keelfs client profile`, or spread the work over several mounts.",
     ),
     HintRule(
         "other-version",
-        lambda it: it.moment.version not in ("", it.version),
+        lambda mount: mount.moment.version not in ("", mount.version),
         1,
-        "runs version {it.moment.version}, and the leader runs {it.version}",
+        "runs version {mount.moment.version}, and the leader runs {mount.version}",
         "Install the same version everywhere, and mount again.",
     ),
 )
@@ -205,36 +208,40 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
 LEADER_RULES: Final[tuple[HintRule[Leader], ...]] = (
     HintRule(
         "log-disk-slow",
-        lambda it: 1000 * mean_s(it.load.syncs, it.load.syncs_s) if it.load.syncs_s >= _WAITING * it.load.span_s else 0.0,
+        lambda leader: (
+            1000 * mean_s(leader.load.syncs, leader.load.syncs_s)
+            if leader.load.syncs_s >= _WAITING * leader.load.span_s
+            else 0.0
+        ),
         20,
         "The leader's disk is slow: a write to the log takes {value:.0f} ms.",
         "Put the data directory on a local SSD that no other program keeps busy.",
     ),
     HintRule(
         "leader-cpu-bound",
-        lambda it: it.load.cpu_s / max(it.load.span_s, WINDOW_S),
+        lambda leader: leader.load.cpu_s / max(leader.load.span_s, WINDOW_S),
         _BUSY,
         "The leader is limited by its CPU: it uses {value:.0%} of a core.",
         "Find the busiest mounts with `keelfs top --sort operations`, or move volumes to another cluster.",
     ),
     HintRule(
         "sessions-nearly-full",
-        lambda it: it.sessions / it.sessions_max,
+        lambda leader: leader.sessions / leader.sessions_max,
         NEARLY_FULL,
-        "The leader has {it.sessions} sessions, and accepts {it.sessions_max}.",
+        "The leader has {leader.sessions} sessions, and accepts {leader.sessions_max}.",
         "Restart the servers one by one with a higher --max-sessions.",
     ),
     HintRule(
         "statistics-off",
-        lambda it: not it.statistics,
+        lambda leader: not leader.statistics,
         1,
-        "The leader counts nothing, so there are no rates or latencies.",
+        "The leader collects no statistics, so there are no rates or latencies.",
         "Restart the servers without KEELFS_STATISTICS=0.",
     ),
 )
 
 
-#: The most important first: what fails, what is slow, what will be a problem.
+#: All causes in order of importance: failures, then slowness, then future problems.
 CAUSES: Final = (
     *("mount-blocks", "mount-lacks-key"),
     *("store-errors", "io-errors", "volume-nearly-full", "log-disk-slow", "leader-cpu-bound", "store-slow", "metadata-slow"),
@@ -247,45 +254,45 @@ CAUSES: Final = (
 class RuleMatch(NamedTuple):
     """A rule that applies to a mount."""
 
-    rule: HintRule[Seen]
+    rule: HintRule[MountView]
     value: float
-    seen: Seen
+    mount: MountView
 
 
-def findings(seen: Seen, rules: Sequence[HintRule[Seen]] = MOUNT_RULES) -> list[RuleMatch]:
-    return [RuleMatch(rule, value, seen) for rule in rules if (value := rule.measure(seen)) >= rule.limit]
+def findings(mount: MountView, rules: Sequence[HintRule[MountView]] = MOUNT_RULES) -> list[RuleMatch]:
+    return [RuleMatch(rule, value, mount) for rule in rules if (value := rule.measure(mount)) >= rule.limit]
 
 
-def about_mount(found: RuleMatch, volume: str, subject: str = "This mount", others: int = 0) -> Hint:
-    rule, value, seen = found
-    more = f" The same is true of {others} other mounts." if others else ""
-    text = f"{subject} {rule.text.format(value=value, it=seen)}.{more}"
-    return Hint(cause=rule.cause, text=text, advice=rule.advice, session=seen.session.id, volume=volume)
+def about_mount(match: RuleMatch, volume: str, subject: str = "This mount", others: int = 0) -> Hint:
+    rule, value, mount = match
+    suffix = f" The same is true of {others} other mounts." if others else ""
+    text = f"{subject} {rule.text.format(value=value, mount=mount)}.{suffix}"
+    return Hint(cause=rule.cause, text=text, advice=rule.advice, session=mount.session.id, volume=volume)
 
 
-def about_mounts(found: Sequence[RuleMatch], volume_name: Callable[[int], str]) -> Iterator[Hint]:
-    """Yield hints about a few mounts for each cause, or about the worst of many."""
+def about_mounts(matches: Sequence[RuleMatch], volume_name: Callable[[int], str]) -> Iterator[Hint]:
+    """For each cause, yield one hint per affected mount, or only a hint about the worst mount if there are many."""
     for rule in MOUNT_RULES:
-        same = sorted([one for one in found if one.rule is rule], key=lambda one: one.value, reverse=True)
-        others = len(same) - 1 if len(same) > NAMED_MAX else 0
-        for one in same[: len(same) - others]:
-            yield about_mount(one, volume_name(one.seen.session.volume), f"The mount {one.seen.name}", others)
+        rule_matches = sorted([match for match in matches if match.rule is rule], key=lambda match: match.value, reverse=True)
+        others = len(rule_matches) - 1 if len(rule_matches) > NAMED_MAX else 0
+        for match in rule_matches[: len(rule_matches) - others]:
+            yield about_mount(match, volume_name(match.mount.session.volume), f"The mount {match.mount.name}", others)
 
 
 def about_leader(leader: Leader) -> Iterator[Hint]:
     for rule in LEADER_RULES:
         if (value := rule.measure(leader)) >= rule.limit:
-            yield Hint(cause=rule.cause, text=rule.text.format(value=value, it=leader), advice=rule.advice)
+            yield Hint(cause=rule.cause, text=rule.text.format(value=value, leader=leader), advice=rule.advice)
 
 
 def _directory(ino: int, path: bytes) -> str:
     return f"directory {path.decode('utf-8', 'backslashreplace')}" if path else f"directory with inode {ino}"
 
 
-def _home(one: Directory) -> str:
-    if one.claim:
-        return f"claim {one.claim}"
-    return f"PersistentVolume {one.persistent_volume}" if one.persistent_volume else f"volume {one.volume}"
+def _home(directory: Directory) -> str:
+    if directory.claim:
+        return f"claim {directory.claim}"
+    return f"PersistentVolume {directory.persistent_volume}" if directory.persistent_volume else f"volume {directory.volume}"
 
 
 def about_hot(hot: Sequence[Directory]) -> list[Hint]:
@@ -293,14 +300,17 @@ def about_hot(hot: Sequence[Directory]) -> list[Hint]:
     return [
         Hint(
             cause="contended-directory",
-            text=f"The {_directory(one.ino, one.path)} in {_home(one)} is changed by {one.mounts} mounts.",
+            text=(
+                f"The {_directory(directory.ino, directory.path)} in {_home(directory)} "
+                f"is changed by {directory.mounts} mounts."
+            ),
             advice="This is fine for a checkpoint; if the mounts write many small files, give each a directory of its own.",
-            volume=one.volume,
-            path=one.path,
-            persistent_volume=one.persistent_volume,
+            volume=directory.volume,
+            path=directory.path,
+            persistent_volume=directory.persistent_volume,
         )
-        for one in hot
-        if one.mounts >= CONTENDED_MOUNTS and one.changes_per_s >= CONTENDED_PER_S
+        for directory in hot
+        if directory.mounts >= CONTENDED_MOUNTS and directory.changes_per_s >= CONTENDED_PER_S
     ][:NAMED_MAX]
 
 
@@ -325,8 +335,8 @@ def about_overhead(overhead: Overhead, *, shows_names: bool) -> Hint:
 def about_quota(volume: str, fullest: Fullest, path: bytes, mark: KubernetesMark) -> Hint:
     """The hint about a nearly full quota. `mark` names the Kubernetes claim whose size the quota is, if any."""
     (ratio, kind, number), (persistent_volume, claim) = fullest, mark
-    who = {QUOTA_DIRECTORY: _directory(number, path), QUOTA_USER: f"user {number}", QUOTA_GROUP: f"group {number}"}[kind]
-    text = f"The {who} in volume {volume} uses {ratio:.0%} of its quota."
+    subject = {QUOTA_DIRECTORY: _directory(number, path), QUOTA_USER: f"user {number}", QUOTA_GROUP: f"group {number}"}[kind]
+    text = f"The {subject} in volume {volume} uses {ratio:.0%} of its quota."
     advice = "Delete files, or raise the limit with `keelfs quota set`."
     if claim:
         text = f"The claim {claim} is {ratio:.0%} full."

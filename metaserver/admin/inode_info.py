@@ -55,52 +55,58 @@ async def described(
         leaseholder = f"{blocker.client} (session {blocker.id})" if scope is None else "a mount"
         reply.leased_to = f"{leaseholder}, which does not answer"
         reply.leased_directory = next(iter(await _paths(txn, directory, scope)), b"")
-    elif (held := leader_state.leases.leaseholder(inode)) is not None:
-        reply.leased_to = held.client if scope is None else "a mount"
-        reply.leased_directory = next(iter(await _paths(txn, held.directory, scope)), b"")
+    elif (lease := leader_state.leases.leaseholder(inode)) is not None:
+        reply.leased_to = lease.client if scope is None else "a mount"
+        reply.leased_directory = next(iter(await _paths(txn, lease.directory, scope)), b"")
     else:
         sessions = list(filter(None, map(leader_state.sessions.get, leader_state.tables.interest.watchers(inode))))
         reply.shared_by = len(sessions)
-        clients = sorted(one.client for one in sessions if scope is None or scope.is_own(one.identity))
+        clients = sorted(session.client for session in sessions if scope is None or scope.is_own(session.identity))
         reply.shared_with.extend(clients[:MOUNTS_SHOWN_MAX])
     return reply
 
 
 async def _paths(txn: ReadTxn, ino: int, scope: GrantScope | None) -> list[bytes]:
-    found: list[bytes] = []
+    paths: list[bytes] = []
     async for path in paced(inode_paths.search(txn, ino, PATHS_SHOWN_MAX)):
         if path is not None and (scope is None or scope.lists(path)):
-            found.append(path)
-            if sum(map(len, found)) > PATHS_BYTES_MAX:
+            paths.append(path)
+            if sum(map(len, paths)) > PATHS_BYTES_MAX:
                 break
-    return found
+    return paths
 
 
 async def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inode, volume: Volume) -> None:
-    """Add the chunks that have extents, up to a readable number. The file may change between two of them."""
-    size = block_bytes_of(volume.settings_json)
-    spanned = -(-inode.size // CHUNK_BYTES)
-    shown = extents = first = 0
-    while first < spanned:
-        part = reads.read_slices(txn, inode.ino, first, min(64, spanned - first))
+    """Add the chunks that have extents, up to the display limits. The file may change while they are read."""
+    block_bytes = block_bytes_of(volume.settings_json)
+    chunk_count = -(-inode.size // CHUNK_BYTES)
+    chunks_shown = extents_shown = first = 0
+    while first < chunk_count:
+        part = reads.read_slices(txn, inode.ino, first, min(64, chunk_count - first))
         shared = reads.shared_slices(txn, part)
-        async for index, found in paced(sorted(part.chunks.items())):
-            shown += 1
-            extents += len(found)
-            if shown > CHUNKS_SHOWN_MAX or extents > EXTENTS_SHOWN_MAX:
+        async for index, chunk_extents in paced(sorted(part.chunks.items())):
+            chunks_shown += 1
+            extents_shown += len(chunk_extents)
+            if chunks_shown > CHUNKS_SHOWN_MAX or extents_shown > EXTENTS_SHOWN_MAX:
                 reply.truncated = True
                 return
             chunk = reply.chunks.add(index=index)
-            async for e in paced(found):
-                objects = [] if e.inline or e.slice == ZEROS else object_keys(*named(volume, e), size)
-                added = chunk.extents.add(
-                    pos=e.pos, len=e.length, slice=e.slice, off=e.off, size=e.size, inline=e.inline, objects=objects
+            async for extent in paced(chunk_extents):
+                objects = [] if extent.inline or extent.slice == ZEROS else object_keys(*named(volume, extent), block_bytes)
+                row = chunk.extents.add(
+                    pos=extent.pos,
+                    len=extent.length,
+                    slice=extent.slice,
+                    off=extent.off,
+                    size=extent.size,
+                    inline=extent.inline,
+                    objects=objects,
                 )
-                added.owners = shared.get(e.slice, 1)
+                row.owners = shared.get(extent.slice, 1)
         first += part.covered
         await asyncio.sleep(0)
-        if first >= 64 * CHUNKS_SHOWN_MAX:  # a file that is nearly all hole
-            reply.truncated = first < spanned
+        if first >= 64 * CHUNKS_SHOWN_MAX:  # a huge sparse file
+            reply.truncated = first < chunk_count
             return
 
 
@@ -108,20 +114,23 @@ async def _add_classes(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Ino
     """Add how much of the file is in each storage class, as far as the state knows."""
     classes, sizes = StoreClasses.of(volume.settings_json), Counter[tuple[str, str]]()
     chunks = Paged(txn).scan(keys.chunks(inode.ino)) if len(classes.known) > 1 else ()
-    async for extent in paced(one for _, value in chunks for one in decode(value)):
+    async for extent in paced(extent for _, value in chunks for extent in decode(value)):
         if extent.inline or extent.slice == ZEROS:
             continue
-        present = classes.named(slice_classes.class_of(txn, extent.slice))
+        storage_class = classes.named(slice_classes.class_of(txn, extent.slice))
         if (change := slice_classes.change_of(txn, volume.id, extent.slice)) is not None:
             state = f"moving to {change.name}" if change.name else "being recalled"
         else:
-            state = "archived" if present.is_archive else "online"
-        sizes[present.name, state] += extent.length
+            state = "archived" if storage_class.is_archive else "online"
+        sizes[storage_class.name, state] += extent.length
     reply.classes.extend(admin_pb2.ClassInfo(name=name, state=state, bytes=size) for (name, state), size in sizes.items())
 
 
 def named(volume: Volume, extent: Extent) -> tuple[str, Extent]:
-    """The prefix of an extent's objects, and the extent with the slice's number there (docs/operations/dumps.md)."""
+    """Return the prefix of an extent's objects, and the extent with its slice number under that prefix.
+
+    The number differs for a slice that was loaded from a dump (docs/operations/dumps.md).
+    """
     settings = json.loads(volume.settings_json or "{}")
     origin, number = extent.slice >> ORIGIN_SHIFT, extent.slice & (1 << ORIGIN_SHIFT) - 1
     prefix = settings["origins"][str(origin)]["prefix"] if origin else settings.get("prefix", volume.name)

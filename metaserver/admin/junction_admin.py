@@ -35,18 +35,18 @@ async def change(
     """Set or remove the junction at a path. Raises FsError."""
     if len(request.path) > wire.PATH_BYTES_MAX or len(request.target) > wire.PATH_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG, "the path or the volume's name is too long")
-    above, _, name = request.path.strip(b"/").rpartition(b"/")
+    parent_path, _, name = request.path.strip(b"/").rpartition(b"/")
     if not name:
-        raise FsError(errno.EINVAL, "the root of a volume is no junction; name a directory in it")
-    parent = reads.at_path(txn, volume.root, above)
+        raise FsError(errno.EINVAL, "the root of a volume cannot be a junction; name a directory in it")
+    parent = reads.at_path(txn, volume.root, parent_path)
     entry = directory.find(txn, parent.ino, name[: NAME_MAX + 1])
     claims.require_settled(volume.id, [parent.ino] if entry is None else [parent.ino, entry.ino])
     covered = None if entry is None else reads.getattr(txn, entry.ino)
     is_plain_directory = covered is not None and covered.is_dir and not reads.is_junction(covered)
-    hides = names_of(barriers.own_protection(txn, parent, covered, ops.ROOT)) if covered and is_plain_directory else ""
+    hidden = names_of(barriers.own_protection(txn, parent, covered, ops.ROOT)) if covered and is_plain_directory else ""
     result = await writes.call(ops.SetJunction(parent.ino, name, request.target), by=by)
     require_success(result)
-    return admin_pb2.SetJunctionReply(hidden_protection=hides)
+    return admin_pb2.SetJunctionReply(hidden_protection=hidden)
 
 
 async def below(txn: ReadTxn, volume: int, top: int) -> AsyncGenerator[tuple[str, int], None]:
@@ -56,16 +56,16 @@ async def below(txn: ReadTxn, volume: int, top: int) -> AsyncGenerator[tuple[str
         for after, ino in page:
             if txn.get(keys.junction(volume, after)) is None:
                 continue  # detached meanwhile
-            way = [ino]
+            visited = [ino]
             for number, _ in quotas.above(txn, ino):
-                way.append(number)
+                visited.append(number)
                 if number in is_inside:
                     break
-            found = is_inside.get(way[-1], False)
-            is_inside.update(dict.fromkeys(way, found))
-            if found:
+            is_below_top = is_inside.get(visited[-1], False)
+            is_inside.update(dict.fromkeys(visited, is_below_top))
+            if is_below_top:
                 yield after, ino
-            if (levels := levels + len(way)) >= _LEVELS_STEP:
+            if (levels := levels + len(visited)) >= _LEVELS_STEP:
                 levels = 0
                 await asyncio.sleep(0)
 
@@ -74,11 +74,11 @@ async def described(
     txn: ReadTxn, volume: int, top: int, scope: GrantScope | None
 ) -> AsyncGenerator[admin_pb2.JunctionPage, None]:
     """Yield the junctions at or below a directory, with paths. A tenant gets only those that its users could find."""
-    found = [one async for one in below(txn, volume, top)]
-    paths = await DirectoryPaths(txn).of(ino for _, ino in found)
-    for at in range(0, len(found), _PAGE):
+    attached = [junction async for junction in below(txn, volume, top)]
+    paths = await DirectoryPaths(txn).of(ino for _, ino in attached)
+    for start in range(0, len(attached), _PAGE):
         page = admin_pb2.JunctionPage()
-        for target, ino in found[at : at + _PAGE]:
+        for target, ino in attached[start : start + _PAGE]:
             if scope is None or not scope.limits_users or scope.lists(paths[ino]):
                 page.junctions.add(path=paths[ino], target=target)
         yield page

@@ -34,10 +34,10 @@ _log = get_logger(__name__)
 
 #: How long a planned promotion waits for entries that the source has acknowledged and this cluster lacks.
 CATCH_UP_S: Final = 20.0
-_FENCE_S: Final = 5.0  # beyond the lease period, for which the source may wait for a dead leaseholder
-_LOOK_S: Final = 0.05
-_NEWS_S: Final = 3.0
-#: Mounts learn the location of the data when they attach.
+_FENCE_S: Final = 5.0  # added to the lease period, during which the source may wait for a dead leaseholder
+_POLL_S: Final = 0.05
+_LAG_WAIT_S: Final = 3.0
+#: Ends all streams after the store has changed, because mounts learn the location of the data only when they attach.
 MOVED: Final = Ending(End.UNAVAILABLE, "store-moved", "the mirror's store was changed; resume the session")
 
 
@@ -49,72 +49,86 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     @answering
     async def Status(self, request: changelog_pb2.MirrorStatusRequest, context: object) -> changelog_pb2.MirrorStatusReply:
         if succession.pause(self._txn) is not None:
-            await self._current()  # the mirror takes over on this answer, so a deposed leader must not give it
-        leader_state, at = self._leader_state(), mirror.find(self._txn)
-        if not isinstance(leader_state, MirrorState) or at is None or succession.pause(self._txn) is not None:
+            await self._read_barrier()  # the mirror takes over on this answer, so a deposed leader must not give it
+        leader_state, mirror_info = self._leader_state(), mirror.find(self._txn)
+        if not isinstance(leader_state, MirrorState) or mirror_info is None or succession.pause(self._txn) is not None:
             return self._status_of_owner(leader_state)
-        reply = leader_state.status(at)
-        reply.epoch, reply.site = succession.epoch(self._txn), at.site or self._resources.cluster_id()
-        reply.volumes.extend(self._names(at))
-        reply.only.extend(await leader_state.copying.names(at))
+        reply = leader_state.status(mirror_info)
+        reply.epoch, reply.site = succession.epoch(self._txn), mirror_info.site or self._resources.cluster_id()
+        reply.volumes.extend(self._names(mirror_info))
+        reply.only.extend(await leader_state.copying.names(mirror_info))
         return reply
 
-    def _names(self, at: mirror.Mirror) -> list[str]:
-        """The names of this mirror's volumes, if it does not have all."""
-        return [volume.name for volume in reads.volumes(self._txn) if volume.id in at.volumes]
+    def _names(self, mirror_info: mirror.Mirror) -> list[str]:
+        """Return the names of this mirror's volumes, if it mirrors only some of its source's."""
+        return [volume.name for volume in reads.volumes(self._txn) if volume.id in mirror_info.volumes]
 
     def _status_of_owner(self, leader_state: ElectedState) -> changelog_pb2.MirrorStatusReply:
-        """The status of a cluster that is no mirror: which cluster it has replaced, and which one has replaced it."""
+        """Return the status of a cluster that is not a mirror: which cluster it has replaced, and which has replaced it."""
         reply = changelog_pb2.MirrorStatusReply(epoch=succession.epoch(self._txn), unfinished=switchover.unfinished(self._txn))
-        before, after = succession.predecessor(self._txn), succession.fence(self._txn)
-        if before is not None and isinstance(leader_state, LeaderState) and leader_state.predecessor is not None:
-            reply.replaces, reply.fenced = before.source, leader_state.predecessor.fenced
-            reply.trouble, reply.former_store = leader_state.predecessor.trouble, before.former_store
+        predecessor, fence = succession.predecessor(self._txn), succession.fence(self._txn)
+        if predecessor is not None and isinstance(leader_state, LeaderState) and leader_state.predecessor is not None:
+            reply.replaces, reply.fenced = predecessor.source, leader_state.predecessor.fenced
+            reply.trouble, reply.former_store = leader_state.predecessor.trouble, predecessor.former_store
         if isinstance(leader_state, MirrorState):
             reply.trouble = leader_state.follower.source_report.trouble
-        if after is not None:
-            reply.handing_over = bool(after.former_store)
-            reply.replaced_by, reply.replaced_by_cluster = after.source, after.cluster
+        if fence is not None:
+            reply.handing_over = bool(fence.former_store)
+            reply.replaced_by, reply.replaced_by_cluster = fence.source, fence.cluster
             # A cluster that took its data back from this one has nothing that this one wrote.
-            took_back = before is not None and before.cluster == after.cluster and not (after.index or reply.handing_over)
-            reply.replaced_at = before.at if before is not None and took_back else after.index or after.at - 1
+            took_back = (
+                predecessor is not None and predecessor.cluster == fence.cluster and not (fence.index or reply.handing_over)
+            )
+            reply.replaced_at = predecessor.at if predecessor is not None and took_back else fence.index or fence.at - 1
         return reply
 
     @answering
     async def Promote(self, request: changelog_pb2.PromoteRequest, call: Call) -> changelog_pb2.PromoteReply:
-        leader_state, at = self._leader_state(), mirror.find(self._txn)
-        if at is None or not isinstance(leader_state, MirrorState) or succession.pause(self._txn) is not None:
-            if leader_state.owns_data() and mirror.backups_belong_in(self._txn) and (turn := succession.predecessor(self._txn)):
-                return changelog_pb2.PromoteReply(index=turn.index, epoch=turn.epoch)  # the command has more to do
+        leader_state, mirror_info = self._leader_state(), mirror.find(self._txn)
+        if mirror_info is None or not isinstance(leader_state, MirrorState) or succession.pause(self._txn) is not None:
+            backups_pending = leader_state.owns_data() and mirror.backups_belong_in(self._txn)
+            if backups_pending and (predecessor := succession.predecessor(self._txn)):
+                # Already promoted. Report success, so that a repeated command continues with its remaining steps.
+                return changelog_pb2.PromoteReply(index=predecessor.index, epoch=predecessor.epoch)
             return await self._take_back(leader_state, force=request.force)
-        if at.volumes:
-            names = ", ".join(self._names(at)) or "volumes that are gone"
+        if mirror_info.volumes:
+            names = ", ".join(self._names(mirror_info)) or "volumes that are gone"
             text = f"this mirror has only {names}, and cannot be promoted; promote a mirror of all volumes"
             raise AdminError(errno.EINVAL, "in-part", text)
-        if at.halted and not request.force:
-            raise AdminError(errno.EIO, "halted", f"{at.halted}; use --force to promote with the data that is here")
+        if mirror_info.halted and not request.force:
+            raise AdminError(errno.EIO, "halted", f"{mirror_info.halted}; use --force to promote with the data that is here")
         if not request.force:
-            require_data(at, nearly=True)
+            require_data(mirror_info, nearly=True)
         follower = leader_state.follower
-        complete = self._is_last_word(follower)
+        complete = self._has_reached_fence(follower)
         if not complete and not request.force:
-            await self._require_close(follower)
-        if not request.force and await self._fence_source(at, follower):  # even if complete: it may own its data again
+            await self._require_small_lag(follower)
+        # Fence the source even if its fence record is already here, because it may have taken its data back since.
+        if not request.force and await self._fence_source(mirror_info, follower):
             await self._catch_up(follower)
             complete = True
-        async with follower.proposing:  # no entry of the source may be applied between the check and the end
-            at = mirror.find(self._txn)
-            if at is None:
+        async with follower.proposing:  # no entry of the source may be applied between this check and EndMirror
+            mirror_info = mirror.find(self._txn)
+            if mirror_info is None:
                 raise AdminError(errno.EINVAL, "no-mirror", "another command has just promoted this cluster")
             if not request.force:
-                require_data(at)
-            end = ops.EndMirror(self._resources.cluster_id(), at.source, at.index, at.digest, spread=distances.spread())
-            result = await leader_state.writes.call(mirror.moving_in(at, end), by=call.identity)
+                require_data(mirror_info)
+            end = ops.EndMirror(
+                self._resources.cluster_id(),
+                mirror_info.source,
+                mirror_info.index,
+                mirror_info.digest,
+                spread=distances.spread(),
+            )
+            result = await leader_state.writes.call(mirror.moving_in(mirror_info, end), by=call.identity)
         if result.errno:
             raise AdminError(result.errno, "refused", result.detail)
-        _log.warning("this cluster has replaced its source", source=at.source, index=at.index, complete=complete)
-        await self._leadership.settled()  # a mirror's leadership refuses changes, and the caller adopts the objects next
-        return changelog_pb2.PromoteReply(index=at.index, epoch=result.first, complete=complete)
+        _log.warning(
+            "this cluster has replaced its source", source=mirror_info.source, index=mirror_info.index, complete=complete
+        )
+        # The caller adopts the objects next, which the mirror's leadership would refuse. Wait until it is replaced.
+        await self._leadership.settled()
+        return changelog_pb2.PromoteReply(index=mirror_info.index, epoch=result.first, complete=complete)
 
     async def _take_back(self, leader_state: ElectedState, *, force: bool) -> changelog_pb2.PromoteReply:
         """Let a fenced source own its data again, because its successor was never promoted or is gone. Raises AdminError."""
@@ -137,16 +151,16 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Follow(self, request: changelog_pb2.FollowOwnerRequest, context: object) -> changelog_pb2.FollowOwnerReply:
-        leader_state, at = self._leader_state(), mirror.find(self._txn)
-        if not isinstance(leader_state, MirrorState) or at is None:
+        leader_state, mirror_info = self._leader_state(), mirror.find(self._txn)
+        if not isinstance(leader_state, MirrorState) or mirror_info is None:
             raise AdminError(errno.EINVAL, "no-mirror", "this cluster is not a mirror")
-        if at.cluster == request.cluster:
-            return changelog_pb2.FollowOwnerReply(index=at.index)  # it follows that cluster already
+        if mirror_info.cluster == request.cluster:
+            return changelog_pb2.FollowOwnerReply(index=mirror_info.index)  # it follows that cluster already
         positions.check(self._resources.cluster_id(), request.source)
         try:
-            if not request.cluster and await new_source.is_at(self._resources, at.cluster, request.source):
-                await new_source.relocate(self._resources, at.cluster, request.source)
-                return changelog_pb2.FollowOwnerReply(index=at.index)
+            if not request.cluster and await new_source.is_at(self._resources, mirror_info.cluster, request.source):
+                await new_source.relocate(self._resources, mirror_info.cluster, request.source)
+                return changelog_pb2.FollowOwnerReply(index=mirror_info.index)
             index = await new_source.turn(self._resources, leader_state.follower.proposing, request.source)
         except CallFailed as error:
             raise AdminError(
@@ -156,23 +170,26 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EIO, "damaged", str(error)) from error
         return changelog_pb2.FollowOwnerReply(index=index)
 
-    async def _require_close(self, follower: Follower) -> None:
-        """Check that this mirror is not far behind: a live source would accept no writes until it has caught up. Raises
-        AdminError after a short wait."""
-        until_s = self._resources.clock() + _NEWS_S
-        while (late_s := self._late_s(follower)) > promotion.LATE_MAX_S:
+    async def _require_small_lag(self, follower: Follower) -> None:
+        """Raise AdminError if this mirror is still far behind after a short wait.
+
+        Once fenced, a live source accepts no writes, so the outage would last until the mirror has caught up.
+        """
+        until_s = self._resources.clock() + _LAG_WAIT_S
+        while (lag_s := self._lag_s(follower)) > promotion.LATE_MAX_S:
             if self._resources.clock() < until_s:  # after a long pause, the first status from the source is briefly outdated
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
                 continue
-            text = f"this mirror is {late_s} s behind, and its source would accept no writes until it has caught up"
+            text = f"this mirror is {lag_s} s behind, and its source would accept no writes until it has caught up"
             raise AdminError(errno.EAGAIN, "behind", f"{text}. Nothing was changed; try again later, or use --force")
 
-    def _late_s(self, follower: Follower) -> int:
+    def _lag_s(self, follower: Follower) -> int:
         """How many seconds this mirror is behind its source; 0 when the source cannot be reached."""
-        (index, now_ns), reported = mirror.needs(self._txn), follower.source_report
-        return 0 if reported.trouble or reported.index <= index else (reported.now_ns - now_ns) // 10**9
+        index, now_ns = mirror.needs(self._txn)
+        report = follower.source_report
+        return 0 if report.trouble or report.index <= index else (report.now_ns - now_ns) // 10**9
 
-    def _is_last_word(self, follower: Follower) -> bool:
+    def _has_reached_fence(self, follower: Follower) -> bool:
         """Whether the source is fenced for this cluster and every earlier record is here. Raises AdminError if it is fenced for
         another cluster."""
         fence = follower.replaced
@@ -181,8 +198,11 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EEXIST, "replaced", text)
         return fence is not None
 
-    async def _fence_source(self, at: mirror.Mirror, follower: Follower) -> bool:
-        """Make the source refuse writes. Returns False if it is gone. Raises AdminError if it is alive and cannot be fenced."""
+    async def _fence_source(self, mirror_info: mirror.Mirror, follower: Follower) -> bool:
+        """Make the source refuse writes.
+
+        Returns False if the source is unreachable. Raises AdminError if it is alive but cannot be fenced.
+        """
         owner = changelog_pb2.StandingReply(
             epoch=succession.epoch(self._txn) + 1,
             cluster=self._resources.cluster_id(),
@@ -190,16 +210,18 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             clients=self._resources.clients(),
         )
         try:
-            async with aclosing(OtherCluster(at.source, self._resources.config.tls)) as source:
-                await source.call("Replace", changelog_pb2.ReplaceRequest(cluster=at.cluster, owner=owner), LEASE_S + _FENCE_S)
-                follower.prefer(source.leader)  # the fence record does not come through another mirror
+            async with aclosing(OtherCluster(mirror_info.source, self._resources.config.tls)) as source:
+                await source.call(
+                    "Replace", changelog_pb2.ReplaceRequest(cluster=mirror_info.cluster, owner=owner), LEASE_S + _FENCE_S
+                )
+                follower.prefer(source.leader)  # an intermediate mirror does not forward the fence record
         except CallFailed as error:
             if follower.source_report.trouble and error.reason in ("", "not-leader"):
                 return False
             raise AdminError(
                 errno.EBUSY,
                 "source-alive",
-                f"the source {at.source} is running, but could not be stopped: {error}; try again, or use --force",
+                f"the source {mirror_info.source} is running, but could not be stopped: {error}; try again, or use --force",
             ) from error
         return True
 
@@ -207,21 +229,22 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         """Wait until this mirror has everything that the source acknowledged before its fence. Raises AdminError."""
         try:
             async with asyncio.timeout(CATCH_UP_S):
-                while not self._is_last_word(follower) or not self._has_all():  # noqa: ASYNC110  # nothing tells of it
-                    await asyncio.sleep(_LOOK_S)
+                while not self._has_reached_fence(follower) or not self._has_all():  # noqa: ASYNC110  # no event
+                    await asyncio.sleep(_POLL_S)
         except TimeoutError as error:
-            at = mirror.find(self._txn)
+            mirror_info = mirror.find(self._txn)
+            index = mirror_info.index if mirror_info else 0
             raise AdminError(
                 errno.EAGAIN,
                 "behind",
-                f"the source accepts no writes, but this mirror still lacks changes (index {at.index if at else 0} of "
+                f"the source accepts no writes, but this mirror still lacks changes (index {index} of "
                 f"{follower.source_report.index}): promote it again; with --force, the missing changes are lost",
             ) from error
 
     def _has_all(self) -> bool:
         """Whether everything applied is complete here, including file data."""
-        at = mirror.find(self._txn)
-        return at is None or mirror.needs(self._txn)[0] >= at.index
+        mirror_info = mirror.find(self._txn)
+        return mirror_info is None or mirror.needs(self._txn)[0] >= mirror_info.index
 
     # --- a mirror's own store, and the process that fills it ---
 
@@ -233,8 +256,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             chosen.directories(request.only)
         except ValueError as error:
             raise AdminError(errno.EINVAL, "bad-choice", "a directory is chosen by its inode: VOLUME/INODE") from error
-        for one in request.only:  # the source would refuse reports with other names
-            check_volume_name(one.partition("/")[0])
+        for directory in request.only:  # the source would refuse reports with invalid names
+            check_volume_name(directory.partition("/")[0])
         leader_state = self._leader_state()
         await leader_state.copying.set_store(request.url, tuple(request.only))
         leader_state.tables.streams.end_all(MOVED)
@@ -254,19 +277,23 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     @answering
     async def List(self, request: changelog_pb2.ListMirrorsRequest, context: object) -> changelog_pb2.ListMirrorsReply:
         leader_state = None if mirror.find(self._txn) is not None else self._leader_state()
-        known = leader_state.followed_by.described() if isinstance(leader_state, LeaderState) else ()
-        return changelog_pb2.ListMirrorsReply(mirrors=known)
+        mirrors = leader_state.followed_by.described() if isinstance(leader_state, LeaderState) else ()
+        return changelog_pb2.ListMirrorsReply(mirrors=mirrors)
 
     @answering
     async def Forget(self, request: changelog_pb2.ForgetMirrorRequest, context: object) -> changelog_pb2.ForgetMirrorReply:
         mirrors = self._owner_state().followed_by
-        found = [one.cluster for one in mirrors.progress() if request.cluster and one.cluster.startswith(request.cluster)]
-        if len(found) != 1:
-            text = f"{len(found) or 'no'} known mirrors have an id that begins with {request.cluster[:64]!r}"
+        matches = [
+            position.cluster
+            for position in mirrors.progress()
+            if request.cluster and position.cluster.startswith(request.cluster)
+        ]
+        if len(matches) != 1:
+            text = f"{len(matches) or 'no'} known mirrors have an id that begins with {request.cluster[:64]!r}"
             raise AdminError(errno.ENOENT, "no-mirror", text)
-        await mirrors.forget(found[0])
-        _log.warning("a mirror was forgotten: nothing is kept for it any more", mirror=found[0])
-        return changelog_pb2.ForgetMirrorReply(cluster=found[0])
+        await mirrors.forget(matches[0])
+        _log.warning("a mirror was forgotten: nothing is kept for it any more", mirror=matches[0])
+        return changelog_pb2.ForgetMirrorReply(cluster=matches[0])
 
     @answering
     async def HandOver(self, request: changelog_pb2.HandOverRequest, call: Call) -> changelog_pb2.HandOverReply:
@@ -274,10 +301,12 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         fence = await switchover.checked_fence(self._resources, leader_state.followed_by, request)
         if not request.check_only:
             async with leader_state.leasing.suspended(*[volume.id for volume in reads.volumes(self._txn)]):
-                if leader_state.has_ended:  # that also ends the wait for the journals
+                # The wait for the journals also returns when the leadership ends, and some may then be missing.
+                if leader_state.has_ended:
                     raise not_leader(self.leader_admin())
                 _log.info("this cluster hands its data over to a mirror", mirror=fence.cluster, at=fence.source)
-                await promotion.log_alone(self._resources, fence, 0, call.identity)  # the state's time must stay the mirror's
+                # The time 0 leaves the state's time unchanged, because it must stay equal to the mirror's.
+                await promotion.log_alone(self._resources, fence, 0, call.identity)
         return changelog_pb2.HandOverReply()
 
     # --- for other clusters ---
@@ -290,32 +319,32 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if isinstance(leader_state, MirrorState):
             return await leader_state.reports.pass_on(request)
         node_grants.require_may_report(self._resources, request.cluster, request.node)
-        held = positions.holdings_in(request)
-        counts = await leader_state.followed_by.report(
+        holdings = positions.holdings_in(request)
+        is_current = await leader_state.followed_by.report(
             request.cluster,
             request.admins,
             request.index,
             request.now_ns,
             through=request.through,
             node=request.node,
-            held=held,
+            held=holdings,
             trouble=request.trouble,
         )
         async with leader_state.granting:
             await node_grants.add_own(self._resources, leader_state.writes)
         recorded = await local_uses.record(self._txn, leader_state.writes, request)
         return changelog_pb2.ReportReply(
-            lapsed=not counts, used_recorded=recorded, cluster=self._resources.cluster_id(), admins=self._resources.admins()
+            lapsed=not is_current, used_recorded=recorded, cluster=self._resources.cluster_id(), admins=self._resources.admins()
         )
 
     @answering
     async def Standing(self, request: changelog_pb2.StandingRequest, context: object) -> changelog_pb2.StandingReply:
-        turn, at = succession.predecessor(self._txn), mirror.find(self._txn)
-        if turn is None or turn.cluster != request.cluster:
+        predecessor, mirror_info = succession.predecessor(self._txn), mirror.find(self._txn)
+        if predecessor is None or predecessor.cluster != request.cluster:
             return changelog_pb2.StandingReply()
-        reply = promotion.standing(self._resources, turn)
-        if at is not None:  # this one follows the cluster that has been promoted
-            reply.cluster, reply.admins = at.cluster, at.source
+        reply = promotion.standing(self._resources, predecessor)
+        if mirror_info is not None:  # this cluster is now a mirror, so name its source as the owner
+            reply.cluster, reply.admins = mirror_info.cluster, mirror_info.source
         return reply
 
     @answering
@@ -324,14 +353,18 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if request.cluster != self._resources.cluster_id():
             text = f"this is cluster {self._resources.cluster_id()}, not {request.cluster[:64]}"
             raise AdminError(errno.EINVAL, "other-cluster", text)
-        if (at := mirror.find(self._txn)) is not None:
-            pause, turn = succession.pause(self._txn), succession.switchover(self._txn)
-            heir = pause or (at if turn is not None and turn.cluster == request.cluster else None)
-            if heir is not None and heir.cluster != request.owner.cluster:  # the caller has missed a switchover
-                raise AdminError(errno.EEXIST, "refused", f"cluster {heir.cluster} at {heir.source} was promoted before")
+        if (mirror_info := mirror.find(self._txn)) is not None:
+            pause, last_switchover = succession.pause(self._txn), succession.switchover(self._txn)
+            successor = pause or (
+                mirror_info if last_switchover is not None and last_switchover.cluster == request.cluster else None
+            )
+            if successor is not None and successor.cluster != request.owner.cluster:  # the caller has missed a switchover
+                raise AdminError(
+                    errno.EEXIST, "refused", f"cluster {successor.cluster} at {successor.source} was promoted before"
+                )
             raise AdminError(errno.EINVAL, "is-mirror", "this cluster is a mirror, and owns no data")
         if request.owner.cluster == request.cluster:
-            raise AdminError(errno.EINVAL, "refused", "a cluster does not replace itself")
-        # Afterwards this cluster would refuse the changes that leaseholders have not sent yet.
+            raise AdminError(errno.EINVAL, "refused", "a cluster cannot replace itself")
+        # Recall all leases first: after the fence, this cluster would refuse the changes that leaseholders have not sent yet.
         async with self._owner_state().leasing.suspended(*[volume.id for volume in reads.volumes(self._txn)]):
             return changelog_pb2.ReplaceReply(index=(await promotion.fence(self._resources, request.owner)).first)

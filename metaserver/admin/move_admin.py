@@ -1,4 +1,4 @@
-"""The administrative calls of a volume's move: three for the command, and one with which the source sends its steps."""
+"""The admin calls that move a volume: three for the command, and one by which the source group sends its steps."""
 
 from __future__ import annotations
 
@@ -25,10 +25,11 @@ from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.settings import check_volume_name
 from keelfs.protos import admin_pb2
 
-#: Copies from one group at a time. Each scans all keys of the group.
+#: The limit on concurrent moves out of one group. Each scans all keys of the group.
 COPIES_MAX: Final = 4
-#: A target takes keys only while its disk has so many times the reserve. Its state file never shrinks, so its other volumes
-#: would still be refused after an abort. Keys that are not written yet, and the removal of the copy, need space too.
+#: A target accepts keys only while its free disk space is at least this multiple of the reserve. Its state file never shrinks,
+#: so if a move filled the disk, changes to its other volumes would be refused even after an abort. Keys that are not written
+#: yet, and the removal of the copy, need space too.
 _RESERVES: Final = 4
 _STEPS: Final = ("receive_volume", "raise_numbers", "leave_volume")
 
@@ -57,7 +58,7 @@ class MoveAdmin(GroupAdmin):
     async def _current_volume(self, name: str) -> Volume:
         """Find a volume at the leader, even while a move has paused it."""
         self._leader_state()
-        await self._current()
+        await self._read_barrier()
         return self._find(name, frozen=True)
 
     def _move_status(self, leader_state: ElectedState, volume: Volume) -> admin_pb2.MoveStatus:
@@ -69,11 +70,11 @@ class MoveAdmin(GroupAdmin):
         return reply
 
     async def _begin(self, leader_state: LeaderState, volume: Volume, group: int, by: str, *, replace_copy: bool) -> None:
-        """Do nothing if the volume is in that group, or on its way."""
+        """Begin moving a volume to `group`, unless it is already there or moving there. Raises AdminError, FsError."""
         move, target = moves.find(self._txn, volume.id), catalog.group(self._txn, group)
         if group == (move.group if move.phase in UNCOMMITTED else self._resources.config.group):
             return
-        copies = sum(moves.find(self._txn, one).phase in UNCOMMITTED for one in leader_state.moving.departures)
+        copies = sum(moves.find(self._txn, volume_id).phase in UNCOMMITTED for volume_id in leader_state.moving.departures)
         refusals = {
             f"there is no Raft group {group}; `keelfs cluster group list` shows the groups": target is None,
             f"Raft group {group} is drained; choose another, or use `keelfs cluster group add`": target and target.draining,
@@ -82,12 +83,15 @@ class MoveAdmin(GroupAdmin):
             f"its move from Raft group {move.group} has not finished; wait for that": move.phase is Phase.ARRIVED,
             f"{copies} volumes are leaving its Raft group already; wait for one of them": copies >= COPIES_MAX,
         }
-        if why := next((text for text, applies in refusals.items() if applies), ""):
-            raise AdminError(errno.EINVAL if target is None else errno.EBUSY, "refused", f"cannot move {volume.name!r}: {why}")
+        if reason := next((text for text, applies in refusals.items() if applies), ""):
+            raise AdminError(
+                errno.EINVAL if target is None else errno.EBUSY, "refused", f"cannot move {volume.name!r}: {reason}"
+            )
         if replace_copy:
             await self._remove_copy(leader_state, volume, group)
         result = await leader_state.writes.call(ops.LeaveVolume(volume.id, Leave.BEGIN, group), by=by)
-        if result.errno != errno.ESTALE or moves.find(self._txn, volume.id).group != group:  # another command was first
+        # ESTALE is not an error if a concurrent command has begun the same move.
+        if result.errno != errno.ESTALE or moves.find(self._txn, volume.id).group != group:
             require_success(result)
 
     async def _remove_copy(self, leader_state: LeaderState, volume: Volume, group: int) -> None:
@@ -95,14 +99,17 @@ class MoveAdmin(GroupAdmin):
         step = ops.LeaveVolume(volume.id, Leave.OUTDATED, self._resources.config.group, created_ns=volume.created_ns)
         try:
             if quarantine.find(self._txn, volume.id) is not None:
-                why = "the volume is in quarantine, and the copy may be all that is sound"
+                reason = "the volume is in quarantine, and the copy may be all that is sound"
             else:
                 result = (await leader_state.moving.send(group, step)).result
-                why = result.detail if result.errno == errno.EBUSY else ""  # otherwise it has no copy at rest
+                # Other errors mean that there is no outdated copy.
+                reason = result.detail if result.errno == errno.EBUSY else ""
         except Unanswered as error:
-            why = str(error)
-        if why:
-            raise AdminError(errno.EBUSY, "refused", f"cannot remove the copy of {volume.name!r} in Raft group {group}: {why}")
+            reason = str(error)
+        if reason:
+            raise AdminError(
+                errno.EBUSY, "refused", f"cannot remove the copy of {volume.name!r} in Raft group {group}: {reason}"
+            )
 
     async def _abort(self, leader_state: LeaderState, volume: Volume, by: str, *, force: bool) -> None:
         """Abort a volume's move. With `force`, the target stops waiting for a source that is lost."""
@@ -122,7 +129,8 @@ class MoveAdmin(GroupAdmin):
         op = log_format.READERS[kind](getattr(request.step, kind)) if kind in _STEPS else None
         is_local_step = isinstance(op, ops.LeaveVolume) and op.step != Leave.OUTDATED
         if op is None or is_local_step or request.group != self._resources.config.group:
-            raise AdminError(errno.EINVAL, "invalid", f"this is no step of a move to Raft group {self._resources.config.group}")
+            message = f"this is not a step of a move to Raft group {self._resources.config.group}"
+            raise AdminError(errno.EINVAL, "invalid", message)
         if not catalog.exists(self._txn):
             result = ops.Result(errno.EAGAIN, "it has not copied the catalog yet")
         elif isinstance(op, ops.ReceiveVolume):
@@ -132,25 +140,27 @@ class MoveAdmin(GroupAdmin):
         steady_ns = self._resources.time.steady_ns()
         return admin_pb2.MoveStepReply(errno=result.errno, detail=result.detail, has_more=result.count > 0, steady_ns=steady_ns)
 
-    def _disk_short(self) -> str:
+    def _disk_shortage(self) -> str:
         config = self._resources.config
-        free, kept = space.free_bytes(config.data_dir), _RESERVES * config.reserve_bytes
-        return f"its disk has {free >> 20} MiB free, and a move must leave {kept >> 20} MiB" if free < kept else ""
+        free, required = space.free_bytes(config.data_dir), _RESERVES * config.reserve_bytes
+        return f"its disk has {free >> 20} MiB free, and a move must leave {required >> 20} MiB" if free < required else ""
 
     async def _receive(self, leader_state: ElectedState, op: ops.ReceiveVolume, by: str) -> ops.Result:
-        if op.step in (Receive.BEGIN, Receive.KEYS) and (short := leader_state.writes.space_short or self._disk_short()):
-            return ops.Result(errno.ENOSPC, f"{short}; free space there, or choose another group")
+        if op.step in (Receive.BEGIN, Receive.KEYS) and (shortage := leader_state.writes.space_short or self._disk_shortage()):
+            return ops.Result(errno.ENOSPC, f"{shortage}; free space there, or choose another group")
         if op.step != Receive.ACTIVATE and self._resources.pressure.overloaded:
             await self._resources.pressure.below_limit()
-        # After this step the source forgets the volume's name, and only the catalog leads to it.
+        # After this step, the source forgets the volume's name. The catalog must have the new place by then, or clients could
+        # not find the volume.
         if op.step == Receive.RELEASE and not await leader_state.catalog.settle(check_volume_name(op.name)):
             return ops.Result(errno.EAGAIN, "the first Raft group has not recorded the volume's new place yet")
         result = await leader_state.writes.call(op, by=by)
-        # After this answer the source removes its keys, and so do its mirrors.
+        # After this answer, the source removes its keys, and so do its mirrors. So the target's mirrors and backup must have
+        # the volume first.
         if op.step == Receive.ACTIVATE and not result.errno:
             assert isinstance(leader_state, LeaderState), "a mirror refuses every step"
             since, mirrors = moves.find(self._txn, op.volume).since, leader_state.followed_by.progress()
-            if any(one.index < since and not one.lapsed for one in mirrors):
+            if any(position.index < since and not position.lapsed for position in mirrors):
                 return ops.Result(errno.EAGAIN, "a mirror of the target lacks the volume; see `keelfs mirror list`")
             if not leader_state.archiver.has(since):
                 return ops.Result(errno.EAGAIN, "the backup of the target lacks the volume; see `keelfs status`")

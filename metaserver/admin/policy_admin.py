@@ -31,13 +31,13 @@ from keelfs.metaserver.lifecycle.slice_objects import require_keys
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, policy_pb2
 
-#: Of one volume. The leader keeps a report for each.
+#: The limit on policies per volume. The leader keeps a report for each.
 POLICIES_MAX: Final = 20_000
 PAGE: Final = 100
 
 
 class _Target(NamedTuple):
-    """What a request names. `directory`: the inode itself, or the one in which its path ends."""
+    """The file or directory that a request names. `directory` is the inode itself, or for a file its parent."""
 
     inode: Inode
     directory: int
@@ -45,8 +45,8 @@ class _Target(NamedTuple):
     scope: GrantScope | None
 
 
-class _Found(NamedTuple):
-    """A directory with a policy. `below`: the names from there to the target, if that is inside."""
+class _PolicyRoot(NamedTuple):
+    """A directory with a policy. If the request's target is inside it, `below` has the path components down to the target."""
 
     top: Inode
     path: bytes
@@ -58,9 +58,10 @@ class PolicyAdmin(AdminPortService):
     @answering
     async def SetPolicy(self, request: policy_pb2.SetPolicyRequest, call: Call) -> policy_pb2.SetPolicyReply:
         leader_state = self._owner_state()
-        await self._reported(request.volume, call)
-        inode, _, _, scope = self._to_change(request.volume, request.path, call)  # a refused call must recall no leases
-        text = request.policy and set_policy.checked(self._txn, inode.volume, request.policy).text
+        await self._collect_journals(request.volume, call)
+        # Authorize first, so that a refused call recalls no leases.
+        inode, _, _, scope = self._target_to_change(request.volume, request.path, call)
+        text = request.policy and set_policy.parse_for_volume(self._txn, inode.volume, request.policy).text
         if rules.moves_data(text):
             await require_keys(self._resources, self._find(request.volume))
         if text and self._txn.get(keys.policy(inode.volume, inode.ino)) is None:
@@ -69,7 +70,8 @@ class PolicyAdmin(AdminPortService):
             await self._list_write_class(request.volume, name, call)
         async with leader_state.leasing.suspended(inode.volume, tops=[inode.ino]):
             call.require_grants()
-            if {request.ino or inode.ino, self._to_change(request.volume, request.path, call).inode.ino} != {inode.ino}:
+            current_ino = self._target_to_change(request.volume, request.path, call).inode.ino
+            if current_ino != inode.ino or request.ino not in (0, inode.ino):
                 raise FsError(errno.ESTALE, "the path now leads to another directory; repeat the command")
             require_success(await leader_state.writes.call(ops.SetPolicy(inode.ino, text), by=call.identity))
         return policy_pb2.SetPolicyReply()
@@ -77,70 +79,79 @@ class PolicyAdmin(AdminPortService):
     @answering
     async def RunPolicies(self, request: policy_pb2.RunPoliciesRequest, call: Call) -> policy_pb2.RunPoliciesReply:
         runner = self._owner_state().background.policies
-        await self._reported(request.volume, call)
-        top = self._to_change(request.volume, request.path, call).inode
+        await self._collect_journals(request.volume, call)
+        top = self._target_to_change(request.volume, request.path, call).inode
         await runner.run_now(top.volume, set(await self._inside(top, policy_index.of_volume(self._txn, top.volume))))
         return policy_pb2.RunPoliciesReply()
 
     @answering
     async def ListPolicies(self, request: policy_pb2.ListPoliciesRequest, call: Call) -> policy_pb2.PolicyPage:
-        self._leader_state()  # only it knows the passes
-        await self._reported(request.volume, call)
+        self._leader_state()  # only the leader has the reports of the passes
+        await self._collect_journals(request.volume, call)
         target = self._target(request.volume, request.path, call)
         if request.nearest:
-            return policy_pb2.PolicyPage(policies=[self._info(one, target.scope) for one in _nearest(self._txn, target)])
+            return policy_pb2.PolicyPage(policies=[self._info(root, target.scope) for root in _nearest(self._txn, target)])
         inside = await self._inside(target.inode, policy_index.of_volume(self._txn, target.inode.volume, request.after))
         page = inside[:PAGE]
-        found = [self._info(one, target.scope) async for one in paced(await self._visible(page, target.scope))]
-        return policy_pb2.PolicyPage(policies=found, after=page[-1] if len(inside) > PAGE else 0)
+        policies = [self._info(root, target.scope) async for root in paced(await self._visible(page, target.scope))]
+        return policy_pb2.PolicyPage(policies=policies, after=page[-1] if len(inside) > PAGE else 0)
 
     @streaming
     async def PreviewPolicy(
         self, request: policy_pb2.PreviewRequest, call: Call
     ) -> AsyncGenerator[policy_pb2.PreviewPage, None]:
-        await self._reported(request.volume, call)
+        await self._collect_journals(request.volume, call)
         is_change = request.HasField("policy")
-        target = (self._to_change if is_change else self._target)(request.volume, request.path, call)
-        inode, txn = target.inode, self._after(target.inode, request.policy) if is_change else self._txn
-        found = _nearest(txn, target)
+        target = (self._target_to_change if is_change else self._target)(request.volume, request.path, call)
+        inode = target.inode
+        txn = self._state_with_policy(inode, request.policy) if is_change else self._txn
+        nearest = _nearest(txn, target)
         inside = await self._inside(inode, policy_index.of_volume(self._txn, inode.volume))
-        nearer = await self._visible([ino for ino in inside if ino != inode.ino], target.scope)
+        nested = await self._visible([ino for ino in inside if ino != inode.ino], target.scope)
         preview = PolicyPreview(txn, request, self._resources.cutoffs(inode.volume), target.scope, self._walk_turns)
-        for one in found if is_change else found + nearer:
-            if policy_index.live_above(txn, inode.volume, one.top.ino):  # it may have been removed meanwhile
-                async for page in preview.pages(*one):
+        for root in nearest if is_change else nearest + nested:
+            if policy_index.live_above(txn, inode.volume, root.top.ino):  # it may have been removed meanwhile
+                async for page in preview.pages(*root):
                     yield page
         yield policy_pb2.PreviewPage(
             totals=preview.totals.values(),
-            nested_policies=len(nearer),
+            nested_policies=len(nested),
             ino=inode.ino,
             unreadable=preview.unreadable,
             refused=preview.refused.messages(),
         )
 
     async def _require_room(self, volume: int, scope: GrantScope | None) -> None:
-        """Check that the caller may add a policy. A tenant gets half of what the others leave, so it cannot shut them out."""
-        present, most = [ino async for ino in paced(policy_index.of_volume(self._txn, volume))], POLICIES_MAX
-        if scope is not None and len(present) >= most // 2:
-            ways = (policy_index.live_above(self._txn, volume, ino) for ino in present)
-            others = [1 async for way in paced(ways, turns=self._walk_turns) if way and scope.subtree.top not in way]
-            most = (most + len(others)) // 2
-        if len(present) >= most:
-            why = f"a volume has at most {POLICIES_MAX} policies, and a tenant half of what the others leave"
-            raise FsError(errno.ENOSPC, f"{why}; set one on a directory further up")
+        """Check that the caller may add a policy.
+
+        A tenant may use only half of the slots that others have not taken, so that it cannot exhaust them.
+        """
+        existing = [ino async for ino in paced(policy_index.of_volume(self._txn, volume))]
+        limit = POLICIES_MAX
+        if scope is not None and len(existing) >= limit // 2:
+            ancestries = (policy_index.live_above(self._txn, volume, ino) for ino in existing)
+            others = [
+                1
+                async for ancestry in paced(ancestries, turns=self._walk_turns)
+                if ancestry and scope.subtree.top not in ancestry
+            ]
+            limit = (limit + len(others)) // 2
+        if len(existing) >= limit:
+            problem = f"a volume has at most {POLICIES_MAX} policies, and a tenant half of what the others leave"
+            raise FsError(errno.ENOSPC, f"{problem}; set one on a directory further up")
 
     async def _list_write_class(self, volume: str, name: str, call: Call) -> None:
         """Add a class to the volume's `write_classes` if it is new there, which makes the volume's clients attach again."""
-        found = self._find(volume)
-        if name not in write_classes_in(parse_object(found.settings_json)):
-            change = ops.SetVolume(found.id, json.dumps({"write_classes": [name]}))
+        record = self._find(volume)
+        if name not in write_classes_in(parse_object(record.settings_json)):
+            change = ops.SetVolume(record.id, json.dumps({"write_classes": [name]}))
             require_success(await self._owner_state().writes.call(change, by=call.identity))
 
-    def _after(self, directory: Inode, text: str) -> ReadTxn:
-        """The state as it would be with this policy; without one, if `text` is empty."""
+    def _state_with_policy(self, directory: Inode, text: str) -> ReadTxn:
+        """Return a view of the state in which the directory has the policy `text`, or no policy if `text` is empty."""
         txn, key = WriteBuffer(self._txn), keys.xattr(directory.ino, xattrs.POLICY)
         if text:
-            txn.put(key, set_policy.checked(txn, directory.volume, text).text.encode())
+            txn.put(key, set_policy.parse_for_volume(txn, directory.volume, text).text.encode())
         elif txn.get(key) is None:
             raise FsError(errno.EINVAL, "the directory has no policy of its own; `keelfs policy show` finds the nearest one")
         else:
@@ -148,7 +159,7 @@ class PolicyAdmin(AdminPortService):
         return txn
 
     def _target(self, volume: str, path: bytes, call: Call) -> _Target:
-        inode, scope = self._seen(admin_pb2.InodeInfoRequest(volume=volume, path=path), call)
+        inode, scope = self._visible_inode(admin_pb2.InodeInfoRequest(volume=volume, path=path), call)
         require_no_link(inode)
         if scope is not None and not scope.shows_usage(inode):
             raise Denied("you may not list this directory; check its mode and owner")
@@ -158,41 +169,45 @@ class PolicyAdmin(AdminPortService):
         directory = inode if inode.is_dir else reads.at_path(self._txn, self._find(volume).root, b"/".join(names[:-1]))
         return _Target(inode, directory.ino, names, scope)
 
-    def _to_change(self, volume: str, path: bytes, call: Call) -> _Target:
-        """The directory whose policy the caller wants to change. A tenant must gain nothing by that: it could remove the
-        files itself, and it escapes no policy that it cannot change."""
+    def _target_to_change(self, volume: str, path: bytes, call: Call) -> _Target:
+        """Return the directory whose policy the caller wants to change, if the caller may do so.
+
+        A tenant must not gain rights this way. It must be able to remove the files itself, and it must not override a policy
+        that it cannot change.
+        """
         target = self._target(volume, path, call)
         if not target.inode.is_dir:
             raise FsError(errno.ENOTDIR, "only a directory can have a policy")
         if call.tenant is None:
             return target
-        scopes = [one for one in call.tenant.scopes(volume) if _may_change_below(one, target.inode.parent)]
+        scopes = [scope for scope in call.tenant.scopes(volume) if _may_change_below(scope, target.inode.parent)]
         if not scopes:
             raise Denied(f"{call.tenant.name} needs a read-write grant with --quotas and root's rights for a directory above")
         outer = policy_index.policy_in(self._txn, target.inode.volume, scopes[-1].subtree.top)
         if outer is not None and outer.text != rules.EXEMPT:
             raise Denied("an administrator's policy covers the grant's directory; ask for the policy `exempt` on it")
-        return target._replace(scope=scopes[-1])  # a nearer grant could hide files from the preview
+        # Use the widest grant, because a narrower one could hide files from the preview.
+        return target._replace(scope=scopes[-1])
 
     async def _inside(self, top: Inode, directories: Iterable[int]) -> list[int]:
-        """Those of the directories that are at or below `top`."""
+        """Return the `directories` that are at or below `top`."""
         steps = paced(directories, turns=self._walk_turns)
         return [ino async for ino in steps if top.ino in policy_index.live_above(self._txn, top.volume, ino)]
 
-    async def _visible(self, directories: list[int], scope: GrantScope | None) -> list[_Found]:
-        """The policies of those directories that the caller could find."""
-        found = []
+    async def _visible(self, directories: list[int], scope: GrantScope | None) -> list[_PolicyRoot]:
+        """Return the policies of `directories`, leaving out directories that the caller could not find by listing."""
+        roots = []
         async for ino, path in paced((await DirectoryPaths(self._txn).of(directories)).items(), turns=self._walk_turns):
             top = footprint.find(self._txn, ino) if scope is None or (path and scope.lists(path)) else None
             if top is not None and (policy := rules.of(self._txn, top)) is not None:
-                found.append(_Found(top, path or b"(inode %d)" % ino, policy))
-        return found
+                roots.append(_PolicyRoot(top, path or b"(inode %d)" % ino, policy))
+        return roots
 
-    def _info(self, found: _Found, scope: GrantScope | None) -> policy_pb2.PolicyInfo:
-        top, cutoffs = found.top, self._resources.cutoffs(found.top.volume)
-        ages = [age for one in found.policy.rules for age in (one.selection.unmodified_ns, one.selection.unused_ns) if age]
+    def _info(self, root: _PolicyRoot, scope: GrantScope | None) -> policy_pb2.PolicyInfo:
+        top, cutoffs = root.top, self._resources.cutoffs(root.top.volume)
+        ages = [age for rule in root.policy.rules for age in (rule.selection.unmodified_ns, rule.selection.unused_ns) if age]
         delay_ns = max([min(cutoffs.wall_ns - age - cutoffs.before(age), age) for age in ages], default=0)
-        info = policy_pb2.PolicyInfo(path=found.path, policy=found.policy.text, delay_s=delay_ns // 10**9)
+        info = policy_pb2.PolicyInfo(path=root.path, policy=root.policy.text, delay_s=delay_ns // 10**9)
         if not isinstance(state := self._leadership.leader_state, LeaderState):
             return info
         info.running = top.ino in state.background.policies.running
@@ -202,7 +217,7 @@ class PolicyAdmin(AdminPortService):
             if scope is None or (not scope.limits_users and scope.subtree.contains(top)):
                 last.has_counts, last.due_to_move = True, report.due_to_move
                 last.removed, last.removed_bytes = report.removed, report.removed_bytes
-                last.refused.extend(report.refused.messages(found.path.rstrip(b"/") + b"/"))
+                last.refused.extend(report.refused.messages(root.path.rstrip(b"/") + b"/"))
                 last.also_kept.update({reason.value: count for reason, count in report.kept.items()})
                 last.moved_bytes = report.moves.moved_bytes
                 last.not_moved.update({reason.value: size for reason, size in report.moves.not_moved.items()})
@@ -216,11 +231,11 @@ def _may_change_below(scope: GrantScope, parent: int) -> bool:
     return grant.quotas and grant.mode is Mode.READ_WRITE and is_root and scope.subtree.may_enter(parent)
 
 
-def _nearest(txn: ReadTxn, target: _Target) -> list[_Found]:
-    """The policy that applies at the target, if any does."""
+def _nearest(txn: ReadTxn, target: _Target) -> list[_PolicyRoot]:
+    """Return a list with the policy that applies at the target, or an empty list."""
     above = policy_index.live_above(txn, target.inode.volume, target.directory)
     for up, ino in enumerate(above, 1):
         if (policy := rules.of(txn, top := reads.getattr(txn, ino))) is not None:
             depth = len(above) - up
-            return [_Found(top, b"/" + b"/".join(target.names[:depth]), policy, target.names[depth:])]
+            return [_PolicyRoot(top, b"/" + b"/".join(target.names[:depth]), policy, target.names[depth:])]
     return []

@@ -20,14 +20,15 @@ from keelfs.protos import admin_pb2
 class RecallAdmin(AdminPortService):
     @answering
     async def RecallFiles(self, request: admin_pb2.RecallFilesRequest, call: Call) -> admin_pb2.RecallFilesReply:
-        mover, shown = self._owner_state().background.mover, WithSnapshots(self._txn)
+        mover = self._owner_state().background.mover
+        txn = WithSnapshots(self._txn)
         if len(request.path) > wire.PATH_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG, f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
-        await self._reported(request.volume, call)
+        await self._collect_journals(request.volume, call)
         if call.tenant is None:
-            top, subtree = reads.at_path(shown, self._find(request.volume).root, request.path), None
+            top, subtree = reads.at_path(txn, self._find(request.volume).root, request.path), None
         else:
-            top, scope = replace(call.tenant, txn=shown).find(request.volume, request.path)
+            top, scope = replace(call.tenant, txn=txn).find(request.volume, request.path)
             subtree = scope.subtree
         require_no_link(top)
         settings = self._find(request.volume).settings_json

@@ -21,7 +21,7 @@ from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2
 
 SHOWN_MAX: Final = 50
-READ_MAX: Final = 50_000  # entries of the trash; and as many for the paths
+READ_MAX: Final = 50_000  # trash entries read per page; as many again may be read to find their paths
 _STEP: Final = 500
 _LEVELS: Final = 3
 
@@ -33,25 +33,26 @@ class _Removal(NamedTuple):
 
 
 async def page(txn: ReadTxn, volume: Volume, request: admin_pb2.RecentTrashRequest) -> admin_pb2.RecentTrashReply:
-    kept = trash.of_volume(txn, volume.id)
-    if kept is None:
+    trash_root = trash.of_volume(txn, volume.id)
+    if trash_root is None:
         return admin_pb2.RecentTrashReply()
-    held = quotas.of_directory(txn, kept.ino)
-    reply = admin_pb2.RecentTrashReply(bytes=held.bytes, inodes=held.files + held.dirs)
+    account = quotas.of_directory(txn, trash_root.ino)
+    reply = admin_pb2.RecentTrashReply(bytes=account.bytes, inodes=account.files + account.dirs)
     is_removed = functools.cache(functools.partial(_is_removed, txn))
     search, parents = request.search.lower(), list[int]()
-    for count, (hour, owner, entry) in enumerate(_walk(txn, kept.ino, request.start[:_LEVELS], _LEVELS), 1):
+    for count, (hour, owner, entry) in enumerate(_walk(txn, trash_root.ino, request.start[:_LEVELS], _LEVELS), 1):
         if count > READ_MAX or len(parents) == SHOWN_MAX:
             reply.next.extend((hour.cookie, owner.cookie, entry.cookie))
             break
         parent, name = trash.origin_of(entry.name, None)
-        if (search in name.lower() if search else not is_removed(parent)) and _add(txn, reply, hour, owner, entry):
+        matches = search in name.lower() if search else not is_removed(parent)
+        if matches and _add(txn, reply, hour, owner, entry):
             parents.append(parent)
         if count % _STEP == 0:
             await asyncio.sleep(0)
     paths = await DirectoryPaths(txn, entries_max=READ_MAX).of(parents)
-    for shown, parent in zip(reply.entries, parents, strict=True):
-        shown.directory = paths[parent]
+    for row, parent in zip(reply.entries, parents, strict=True):
+        row.directory = paths[parent]
     return reply
 
 
@@ -73,12 +74,14 @@ def _add(txn: ReadTxn, reply: admin_pb2.RecentTrashReply, hour: _Removal, owner:
 def _is_removed(txn: ReadTxn, directory: int) -> bool:
     """Whether a directory is itself an entry of the trash."""
     inode = find(txn, directory)
-    above = find(txn, inode.parent) if inode is not None and inode.parent else None
-    return above is not None and bool(above.flags & TRASH)
+    parent = find(txn, inode.parent) if inode is not None and inode.parent else None
+    return parent is not None and bool(parent.flags & TRASH)
 
 
 def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> Iterator[tuple[_Removal, ...]]:
-    """The entries so many levels down, each after those above it, backwards from a position."""
+    """Walk backwards from the position `start`, and yield each entry `levels` deep as a tuple that begins with its
+    ancestors.
+    """
     for entry in _backwards(txn, directory, start[0] if start else None):
         if levels == 1:
             yield (entry,)
@@ -91,13 +94,15 @@ def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> It
 def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Removal]:
     """Yield a directory's entries backwards. Scans go only forwards, so this reads one range of cookies at a time."""
     inode = find(txn, directory)
-    end = 0 if inode is None else inode.next_cookie if last is None else min(inode.next_cookie, last + 1)
+    end = 0
+    if inode is not None:
+        end = inode.next_cookie if last is None else min(inode.next_cookie, last + 1)
     first = next((keys.number_at(key, 9) for key, _ in txn.scan(keys.listings(directory))), end)  # older ones were evicted
     for top in range(end, first, -_STEP):
-        found = []
+        removals = []
         for key, value in txn.scan(keys.listings(directory), keys.listing(directory, max(top - _STEP, FIRST_COOKIE) - 1)):
             if (cookie := keys.number_at(key, 9)) >= top:
                 break
             ino, _, name = codec.decode_listing(value)
-            found.append(_Removal(cookie, ino, name))
-        yield from reversed(found)
+            removals.append(_Removal(cookie, ino, name))
+        yield from reversed(removals)

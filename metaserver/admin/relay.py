@@ -1,8 +1,8 @@
-"""Passes a call on to the leader, or to another Raft group.
+"""Relays a call to the leader, or to another Raft group.
 
-The next node authorizes the call by the caller's own name and address. It takes a node's word for them, which gains the node
-nothing: nodes are administrators. It verifies a token again. A call that may have arrived is never sent again, and its errors
-come back unchanged.
+The next node authorizes the call by the original caller's name and address. It trusts the relaying node to report them, which
+is safe because nodes are administrators anyway. A token is verified again. A call that may have arrived is never resent, and
+its errors are returned unchanged.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.admin.call import Call
     from keelfs.tls.contexts import PemBytes, TlsFiles
 
-CALLER_KEY: Final = "keelfs-caller"  # its address, a space and its identity
+CALLER_KEY: Final = "keelfs-caller"  # the original caller's address, a space, and its identity
 TOKEN_KEY: Final = "authorization"
 HOPS_KEY: Final = "keelfs-hops"  # one character for each node that has relayed the call
 HOPS_MAX: Final = 3  # to the first Raft group, to the volume's group, and to its leader
@@ -51,7 +51,7 @@ def original_caller(policy: Policy, connected: RemoteCaller, metadata: Mapping[s
 
 
 class Route(NamedTuple):
-    """The admin addresses of the nodes that can take a call. The call is abandoned when `is_current` turns false."""
+    """The admin addresses of the nodes that can answer a call. The call is abandoned when `is_current` turns false."""
 
     addresses: tuple[str, ...]
     is_current: Callable[[], bool] = lambda: True
@@ -62,8 +62,9 @@ class Relay:
 
     def __init__(self, tls: TlsFiles | None) -> None:
         self._tls = tls
-        self._channels: dict[tuple[str, PemBytes | None], grpc.aio.Channel] = {}  # calls may outlast a renewed certificate
-        self._failed_s: dict[str, float] = {}  # by address
+        # Keyed by address and certificates. A renewal opens a new channel, because calls may still be using the old one.
+        self._channels: dict[tuple[str, PemBytes | None], grpc.aio.Channel] = {}
+        self._failed_s: dict[str, float] = {}  # when each address last failed
 
     async def close(self) -> None:
         while self._channels:
@@ -95,7 +96,8 @@ def _onward(caller: RemoteCaller, metadata: Mapping[str, str]) -> list[tuple[str
     if len(hops) >= HOPS_MAX:
         raise AdminError(errno.EAGAIN, "unavailable", "the nodes do not agree yet on which of them has to answer; try again")
     onward = [(key, metadata[key]) for key in (ADDRESS_KEY, LOGIN_KEY, TOKEN_KEY) if key in metadata]
-    identity = caller.identity if caller.token is None else ""  # without the token's limit, it would have all its name's grants
+    # Omit a token's identity: without the token's limit, it would get all the grants of its name.
+    identity = caller.identity if caller.token is None else ""
     onward.append((CALLER_KEY, f"{caller.address} {identity}".strip()))
     return [*onward, NO_RELAY if RELAY in metadata.items() else (HOPS_KEY, hops + "+")]
 
@@ -103,7 +105,7 @@ def _onward(caller: RemoteCaller, metadata: Mapping[str, str]) -> list[tuple[str
 async def _copy_replies(replies: Any, route: Route, call: Call) -> None:
     """Copy a relayed call's replies. Its caller's deadline or cancellation cancels this task, and so the call."""
 
-    def check_route() -> None:  # a leader that hangs or is cut off would keep the call for long
+    def check_route() -> None:  # otherwise a leader that hangs or is cut off would block the call for a long time
         if route.is_current():
             alarm.set(_CHECK_S)
         else:
@@ -119,5 +121,5 @@ async def _copy_replies(replies: Any, route: Route, call: Call) -> None:
         replies.cancel()
 
 
-def _interrupted(why: str) -> AdminError:
-    return AdminError(errno.EAGAIN, "no-quorum", f"{why}, and the command may have taken effect; check before you repeat it")
+def _interrupted(reason: str) -> AdminError:
+    return AdminError(errno.EAGAIN, "no-quorum", f"{reason}, and the command may have taken effect; check before you repeat it")

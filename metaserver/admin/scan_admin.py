@@ -1,7 +1,7 @@
 """The call behind `keelfs find` and `keelfs usage`. A child process does each scan (metaserver/scans/).
 
-Few scans run at once, and the others wait in turn. A caller that reads slowly slows its own process down, and after a while
-loses it; `keelfs find` then continues from its position with a new call.
+Only a few scans run at once, and the others are queued. A caller that reads slowly slows its child process down, and after a
+timeout the process is stopped. `keelfs find` then resumes from its position with a new call.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from keelfs.metaserver.scans.reports import selection_of
 from keelfs.protos import admin_pb2
 from keelfs.protos.scan_pb2 import GROUPING_DIRECTORY, ScanOrder, ScanPiece, ScanRequest
 
-#: Running scans at this node: all, those of tenants with one name, and those of one user of that name.
+#: The limits on concurrent scans at this node: in total, per tenant name, and per user of that name.
 SCANS_MAX: Final = 3
 NAME_SCANS_MAX: Final = 2
 USER_SCANS_MAX: Final = 1
-#: How long a process waits for its caller, in all.
-PATIENCE_S: Final = 20.0
+#: How long a child process waits in total for its caller to read.
+SLOW_CALLER_TIMEOUT_S: Final = 20.0
 #: A caller gets a piece at least this often.
-SILENCE_S: Final = 2.0
+HEARTBEAT_S: Final = 2.0
 
 
 class ScanAdmin(AdminPortService):
@@ -47,22 +47,25 @@ class ScanAdmin(AdminPortService):
 
     @streaming
     async def Scan(self, request: ScanRequest, call: Call) -> AsyncGenerator[ScanPiece, None]:
-        await self._reported(request.volume, call)
-        order, pieces, begun = self._scan_order(request, call), asyncio.Queue[ScanPiece](1), asyncio.Event()
+        await self._collect_journals(request.volume, call)
+        order = self._scan_order(request, call)
+        pieces = asyncio.Queue[ScanPiece](1)
+        started = asyncio.Event()
         async with BackgroundTasks(awaited=True) as tasks:
-            scan, following = tasks.start(self._run_scan(order, call, pieces, begun)), tasks.start(pieces.get())
-            while not scan.done() or following.done() or not pieces.empty():
-                await asyncio.wait([scan, following], timeout=SILENCE_S, return_when=asyncio.FIRST_COMPLETED)
-                if following.done():
-                    yield following.result()
-                    following = tasks.start(pieces.get())
+            scan = tasks.start(self._run_scan(order, call, pieces, started))
+            next_piece = tasks.start(pieces.get())
+            while not scan.done() or next_piece.done() or not pieces.empty():
+                await asyncio.wait([scan, next_piece], timeout=HEARTBEAT_S, return_when=asyncio.FIRST_COMPLETED)
+                if next_piece.done():
+                    yield next_piece.result()
+                    next_piece = tasks.start(pieces.get())
                 elif not scan.done():
-                    yield ScanPiece(is_queued=not begun.is_set())
+                    yield ScanPiece(is_queued=not started.is_set())
             scan.result()
 
     def _scan_order(self, request: ScanRequest, call: Call) -> ScanOrder:
-        """Check a request. Raises AdminError, FsError, Denied."""
-        top, scope = self._seen(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
+        """Validate a request, and build the order for the child process. Raises AdminError, FsError, Denied."""
+        top, scope = self._visible_inode(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
         if not top.is_dir:
             raise AdminError(errno.ENOTDIR, "bad-path", "this is not a directory; `keelfs file info` describes one file")
         selection_of(request.find.conditions)
@@ -73,34 +76,36 @@ class ScanAdmin(AdminPortService):
                 raise Denied("the bucket holds the data of all users, so you cannot see its figures; ask an administrator")
             if top.ino != self._find(request.volume).root or request.bucket == GROUPING_DIRECTORY:
                 raise AdminError(errno.EINVAL, "bad-path", "directories share objects, so --bucket needs the volume's root")
-        request.DiscardUnknownFields()  # the order must fit into an argument
+        request.DiscardUnknownFields()  # the order must fit into a command-line argument
         order = ScanOrder(request=request, top=top.ino, now_ns=self._resources.time.wall_ns())
         if scope is not None:
             scope.require_usage_shown(top)
             order.grant_json, order.grant_top = grant.encode(scope.grant), scope.subtree.top
         return order
 
-    async def _run_scan(self, order: ScanOrder, call: Call, pieces: asyncio.Queue[ScanPiece], begun: asyncio.Event) -> None:
-        """Wait for a turn, and put the pieces of the child process into the queue. Raises AdminError."""
+    async def _run_scan(self, order: ScanOrder, call: Call, pieces: asyncio.Queue[ScanPiece], started: asyncio.Event) -> None:
+        """Wait for a free slot, run the child process, and put its output into `pieces`. Raises AdminError."""
         limits: dict[Hashable, int] = {(): SCANS_MAX}
         if call.tenant is not None:
             limits = {(call.identity, call.grants[0].users): USER_SCANS_MAX, call.caller.name: NAME_SCANS_MAX, **limits}
-        loop, patience_s, buffer = asyncio.get_running_loop(), PATIENCE_S, bytearray()
+        loop = asyncio.get_running_loop()
+        remaining_s = SLOW_CALLER_TIMEOUT_S
+        buffer = bytearray()
         try:
             async with contextlib.AsyncExitStack() as stack:
-                for key, most in limits.items():
-                    await stack.enter_async_context(self._scan_slots.setdefault(key, asyncio.Semaphore(most)))
-                begun.set()
+                for key, limit in limits.items():
+                    await stack.enter_async_context(self._scan_slots.setdefault(key, asyncio.Semaphore(limit)))
+                started.set()
                 output = dumps.reader_output(self._resources, "the scan", "scans", order.SerializeToString().hex())
                 async for data in await stack.enter_async_context(contextlib.aclosing(output)):
                     buffer += data
-                    async with asyncio.timeout_at(until_s := loop.time() + patience_s):
+                    async with asyncio.timeout_at(until_s := loop.time() + remaining_s):
                         for raw in state_reader.take_frames(buffer):
                             await pieces.put(ScanPiece.FromString(raw))
-                    patience_s = until_s - loop.time()
+                    remaining_s = until_s - loop.time()
         except TimeoutError as error:
             raise AdminError(errno.EAGAIN, "too-slow", "the command was paused for too long; repeat it") from error
         except dumps.ReaderFailed as error:
             advice = "; run `keelfs fsck`" if str(error).startswith("CorruptState") else ""
-            why = f"the scan failed: {str(error).removeprefix('FsError: ')}{advice}"
-            raise AdminError(errno.EIO, "dump-failed", why) from error
+            message = f"the scan failed: {str(error).removeprefix('FsError: ')}{advice}"
+            raise AdminError(errno.EIO, "dump-failed", message) from error

@@ -33,7 +33,7 @@ _log = get_logger(__name__)
 def methods(
     resources: ServerResources, admin: AdminService, changelog: ChangelogService
 ) -> dict[str, Callable[[Permit, bytes], EncodedReplies]]:
-    """The calls, by the names that protocol/file_calls.py uses."""
+    """Return the handlers of the calls, by the names that protocol/file_calls.py uses."""
     handlers: dict[str, tuple[Any, type[Message]]] = {
         "ListPolicies": (admin.ListPolicies, policy_pb2.ListPoliciesRequest),
         "PreviewPolicy": (admin.PreviewPolicy, policy_pb2.PreviewRequest),
@@ -55,7 +55,8 @@ async def _replies(resources: ServerResources, handler: Any, kind: type[Message]
     try:
         request: Any = decoding.decode(kind, raw)
         request.volume = permit.volume
-        grants, sees_owners = (replace(permit.grant, volume=permit.volume),), _sees_owners(resources.policy, permit)
+        grants = (replace(permit.grant, volume=permit.volume),)
+        sees_owners = _sees_owners(resources.policy, permit)
         tenant = Tenant(resources.store, "this mount", grants, permit.subtree.top, sees_owners)
         answer: Any = handler(request, Call(permit.caller, grants, tenant, _abort, _write))
         if inspect.isasyncgenfunction(handler):
@@ -70,18 +71,21 @@ async def _replies(resources: ServerResources, handler: Any, kind: type[Message]
         raise FsError(errno.EACCES, str(refusal)) from refusal
     except FsError:
         raise
-    except Exception as error:  # as at the admin port, it costs only this call
+    except Exception as error:  # as at the admin port, a bug fails only this call
         _log.exception("a session's call failed", request=kind.__name__)
         raise FsError(errno.EIO, "the call met a bug in the server; ask an administrator to report its log") from error
 
 
 def _sees_owners(policy: Policy, permit: Permit) -> bool:
-    """Whether the session may see the accounts of its own users and groups. They sum up the whole volume, so its name needs a
-    grant for that. A token for one directory must also name the users, or its bearer could pass for any."""
+    """Return whether the session may see the accounts of its own users and groups.
+
+    These accounts cover the whole volume, so the session's name needs a grant for the whole volume. A token for one directory
+    must also list its users, or its bearer could claim to be any user.
+    """
     caller, path = permit.caller.as_mount(permit.path)
-    mounted = policy.mount_grant(caller, permit.volume, path)
+    mount_grant = policy.mount_grant(caller, permit.volume, path)
     has_volume = not policy.mount_grant(replace(caller, limit=None), permit.volume, path).path
-    return has_volume and (not mounted.path or bool(mounted.users))
+    return has_volume and (not mount_grant.path or bool(mount_grant.users))
 
 
 async def _abort(_: object, detail: str, trailers: tuple[tuple[str, str], ...]) -> NoReturn:

@@ -1,6 +1,6 @@
 """A directory's snapshots for the dashboard, whose visitors have no session and must get no file data.
 
-The calls carry a few requests of the client protocol. Those of a tenant pass the same guard as those of its mounts.
+The calls carry a few requests of the client protocol. A tenant's requests pass the same guard as on its mounts.
 """
 
 from __future__ import annotations
@@ -38,19 +38,20 @@ _ENTRIES_MAX: Final = 128
 
 
 def read(txn: ReadTxn, scope: GrantScope | None, encoded: bytes) -> pb.Response:
-    """Answer what a list or a diff asks. Raises FsError."""
-    shown, response = WithSnapshots(txn), pb.Response()
-    (request, kind), guard = _decoded(encoded, _READS), _guard(shown, scope)
+    """Answer one of the read requests that listing or comparing snapshots needs. Raises FsError."""
+    view, response = WithSnapshots(txn), pb.Response()
+    request, kind = _decoded(encoded, _READS)
+    guard = _guard(view, scope)
     if guard is not None:
         guard.check(request, kind)
     if kind in snapshot_list.ANSWERS:
-        snapshot_list.ANSWERS[kind](shown, guard, getattr(request, kind), response)
+        snapshot_list.ANSWERS[kind](view, guard, getattr(request, kind), response)
     elif kind == "list_changed":
-        snapshot_changes.page(shown, guard, request.list_changed, response)
+        snapshot_changes.page(view, guard, request.list_changed, response)
     elif kind == "getattr":
-        response.attr = wire.encode_attr(reads.getattr(shown, request.getattr.ino))
+        response.attr = wire.encode_attr(reads.getattr(view, request.getattr.ino))
     else:
-        page = reads.readdir(shown, request.readdir.ino, request.readdir.after, _ENTRIES_MAX, request.readdir.attrs)
+        page = reads.readdir(view, request.readdir.ino, request.readdir.after, _ENTRIES_MAX, request.readdir.attrs)
         response.eof = page.eof
         for name, cookie, dentry, inode in page.entries:
             response.entries.add(name=name, cookie=cookie, ino=dentry.ino, attr=wire.encode_attr(inode) if inode else b"")
@@ -73,10 +74,10 @@ async def change(
         op = ops.CreateSnapshot(directory.ino, message.name, wire.decode_cred(message.cred), message.path)
         await leader_state.leases.reported(directory.volume, [directory.ino])
     else:
-        one = catalog.by_number(txn, directory.volume, message.number)
-        if one is None or (one.directory, one.scope) != (directory.ino, catalog.Scope.USER):
+        snapshot = catalog.by_number(txn, directory.volume, message.number)
+        if snapshot is None or (snapshot.directory, snapshot.scope) != (directory.ino, catalog.Scope.USER):
             raise FsError(errno.ENOENT, "the directory has no such snapshot, or it belongs to a backup")
-        op = ops.DeleteSnapshot(one.volume, one.number, wire.decode_cred(message.cred))
+        op = ops.DeleteSnapshot(snapshot.volume, snapshot.number, wire.decode_cred(message.cred))
     result = await leader_state.writes.call(op, by=by)
     require_success(result)
     return pb.Response(snapshot=result.first)
@@ -104,9 +105,12 @@ def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:
     return request, kind
 
 
-def _guard(shown: WithSnapshots, scope: GrantScope | None) -> Guard | None:
-    """A tenant's guard; None for an administrator. Even a plain grant gets one here: no session keeps it in its volume."""
+def _guard(view: WithSnapshots, scope: GrantScope | None) -> Guard | None:
+    """Return a tenant's guard, or None for an administrator.
+
+    Even a plain grant needs a guard here, because there is no session to confine it to its volume.
+    """
     if scope is None:
         return None
     grant = replace(scope.grant, snapshots=scope.grant.snapshots or scope.grant.is_plain)
-    return Guard(shown, grant, Subtree(shown, grant, reads.getattr(shown, scope.subtree.top)), 0, lambda *_: False, b"")
+    return Guard(view, grant, Subtree(view, grant, reads.getattr(view, scope.subtree.top)), 0, lambda *_: False, b"")

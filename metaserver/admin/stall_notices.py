@@ -1,4 +1,4 @@
-"""Tells the other nodes of the requests that have stalled this one (session/stalls.py), on their admin ports."""
+"""Notifies the other nodes, through their admin ports, of requests that have stalled this node (session/stalls.py)."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ async def run(stalls: Stalls, config: ServerConfig, members: Callable[[], Sequen
     """Send notices until cancelled."""
     async with asyncio.TaskGroup() as tasks:
         while True:
-            stall = await stalls.untold.get()
+            stall = await stalls.to_report.get()
             for member in members():
                 if member.admin and member.name != config.name:
-                    tasks.create_task(_tell(config, member, stall))
+                    tasks.create_task(_notify(config, member, stall))
 
 
-async def _tell(config: ServerConfig, member: Member, stall: admin_pb2.Stall) -> None:
-    for tried in range(_TRIES):
-        await asyncio.sleep(tried)
+async def _notify(config: ServerConfig, member: Member, stall: admin_pb2.Stall) -> None:
+    for attempt in range(_TRIES):
+        await asyncio.sleep(attempt)
         try:
             async with connected(member.admin, config.tls) as channel:
                 await admin_pb2_grpc.AdminStub(channel).NoteStall(stall, timeout=_CALL_S)
         except CallFailed as error:
-            why = str(error)
+            reason = str(error)
         else:
             return
-    _log.warning("a node could not be told of a stall", node=member.name, why=why)
+    _log.warning("a node could not be told of a stall", node=member.name, why=reason)

@@ -39,7 +39,7 @@ from keelfs.tls import certificate_expiry
 if TYPE_CHECKING:
     from keelfs.tls.verified import Verified
 
-_PATH_ENTRIES_MAX: Final = 10_000  # read to find the names of directories
+_PATH_ENTRIES_MAX: Final = 10_000  # directory entries that may be read to find the names of directories
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000
 _PAGE: Final = 1000
@@ -55,7 +55,7 @@ def rss_bytes() -> int:
 
 
 async def pending_deletion_pages(txn: ReadTxn, size: int) -> AsyncIterator[list[reads.PendingDeletion]]:
-    """The delete queue, in pages of this size. Other work runs between two of them."""
+    """Yield the delete queue in pages of `size` entries, and let other tasks run between pages."""
     after = 0
     while page := list(itertools.islice(reads.pending_deletions(txn, after), size)):
         yield page
@@ -66,10 +66,10 @@ async def pending_deletion_pages(txn: ReadTxn, size: int) -> AsyncIterator[list[
 
 
 async def pending_deletion_counts(txn: ReadTxn) -> Counter[int]:
-    """Slices that wait for deletion, by volume."""
+    """Count the slices that wait for deletion, by volume. Counting stops at _COUNT_MAX."""
     counts: Counter[int] = Counter()
     async for page in pending_deletion_pages(txn, _PAGE):
-        counts.update([one.volume for one in page])
+        counts.update([deletion.volume for deletion in page])
         if counts.total() >= _COUNT_MAX:
             break
     return counts
@@ -77,13 +77,13 @@ async def pending_deletion_counts(txn: ReadTxn) -> Counter[int]:
 
 def quarantines(txn: ReadTxn) -> list[admin_pb2.Quarantine]:
     """The volumes that are read-only because they are damaged."""
-    held = list(quarantine.all_quarantines(txn))
-    names = {volume.id: volume.name for volume in reads.volumes(txn)} if held else {}
-    return [told_quarantine(names.get(number, str(number)), one) for number, one in held]
+    records = list(quarantine.all_quarantines(txn))
+    names = {volume.id: volume.name for volume in reads.volumes(txn)} if records else {}
+    return [describe_quarantine(names.get(number, str(number)), record) for number, record in records]
 
 
-def told_quarantine(volume: str, held: quarantine.Quarantine) -> admin_pb2.Quarantine:
-    return admin_pb2.Quarantine(volume=volume, index=held.index, since_ns=held.since_ns, reason=held.reason)
+def describe_quarantine(volume: str, record: quarantine.Quarantine) -> admin_pb2.Quarantine:
+    return admin_pb2.Quarantine(volume=volume, index=record.index, since_ns=record.since_ns, reason=record.reason)
 
 
 def _format(txn: ReadTxn) -> int:
@@ -107,8 +107,18 @@ def orphan_count(txn: ReadTxn) -> int:
     return sum(1 for _ in itertools.islice(reads.orphans(txn), _COUNT_MAX))
 
 
+def _orphans(txn: ReadTxn, leader_state: ElectedState | None, *, brief: bool) -> int:
+    if isinstance(leader_state, LeaderState):
+        return leader_state.background.orphans.count
+    return 0 if brief else orphan_count(txn)
+
+
 def _mirrors(resources: ServerResources, leader_state: ElectedState | None) -> list[changelog_pb2.KnownMirror]:
-    """None at a mirror, whose positions are its source's, and none if a position is damaged."""
+    """Describe this cluster's mirrors.
+
+    The list is empty if a position is damaged, or if this cluster is itself a mirror, whose stored positions belong to its
+    source.
+    """
     try:
         if mirror.find(resources.store) is not None:
             return []
@@ -127,12 +137,12 @@ async def reply(
     store, identity, log = resources.store, resources.replicator.identity, resources.replicator.status()
     leader_state, leader = leadership.leader_state, leadership.leader
     resources.policy.trust.refresh()
-    volumes, standing = list(reads.volumes(store)), resources.policy.trust.standing
+    volumes, tls_status = list(reads.volumes(store)), resources.policy.trust.standing
     reason = leader_state.writes.space_short if leader_state is not None else None
     fence = succession.fence(store)
-    if fence is not None and not fence.former_store:  # the pause of a switchover is part of the evidence
+    if fence is not None and not fence.former_store:  # the pause of a switchover is reported in the evidence instead
         reason = succession.text(fence)
-    told = admin_pb2.StatusReply(
+    status = admin_pb2.StatusReply(
         version=__version__,
         format=_format(store),
         format_newest=formats.NEWEST,
@@ -152,121 +162,118 @@ async def reply(
         wal_bytes=log.log_bytes,
         store_bytes=store.stat().used_bytes,
         uptime_ms=int((resources.clock() - (leadership.opened_s or 0.0)) * 1000),
-        orphans=leader_state.background.orphans.count
-        if isinstance(leader_state, LeaderState)
-        else 0
-        if brief
-        else orphan_count(store),
+        orphans=_orphans(store, leader_state, brief=brief),
         slices_pending_deletion=pending,
         read_only=reason is not None,
         read_only_reason=reason or "",
         rss_bytes=rss_bytes(),
         quarantines=quarantines(store),
-        cas_trusted=standing.ca_names if standing is not None else (),
-        **_certificate(standing.own if standing is not None else None),
+        cas_trusted=tls_status.ca_names if tls_status is not None else (),
+        **_certificate(tls_status.own if tls_status is not None else None),
         refusals=resources.policy.refusals,
         stalls=resources.stalls.listed(),
         group=resources.config.group if referrals.has_groups(resources) else 0,
         catalog_behind_ms=int(leader_state.catalog.behind_s * 1000) if leader_state is not None else 0,
         mirrors=_mirrors(resources, leader_state),
     )
-    told.evidence.CopyFrom(await evidence.collect(resources, leader_state, volumes))
-    await _add_volumes(told, store, volumes, brief=brief)
+    status.evidence.CopyFrom(await evidence.collect(resources, leader_state, volumes))
+    await _add_volumes(status, store, volumes, brief=brief)
     if isinstance(leader_state, LeaderState):
-        await backup_admin.add_status(told, resources, leader_state, volumes)
-        told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
+        await backup_admin.add_status(status, resources, leader_state, volumes)
+        status.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
     if leader_state is not None:
-        await _add_leader(told, resources, leader_state, volumes, brief=brief)
-        await _add_failing_jobs(told, store, leader_state, volumes, shows_names=shows_names)
-    return told
+        await _add_leader(status, resources, leader_state, volumes, brief=brief)
+        await _add_failing_jobs(status, store, leader_state, volumes, shows_names=shows_names)
+    return status
 
 
 async def _add_failing_jobs(
-    told: admin_pb2.StatusReply, txn: ReadTxn, leader_state: ElectedState, volumes: Sequence[Volume], *, shows_names: bool
+    status: admin_pb2.StatusReply, txn: ReadTxn, leader_state: ElectedState, volumes: Sequence[Volume], *, shows_names: bool
 ) -> None:
     """Describe one failing schedule of snapshots and one failing policy of each volume."""
     paths = DirectoryPaths(txn, entries_max=_PATH_ENTRIES_MAX)
 
-    async def sentence(job: str, volume: Volume, ino: int, count: int, why: str) -> str:
+    async def sentence(job: str, volume: Volume, ino: int, count: int, reason: str) -> str:
         place = f"the directory with inode {ino}"
         with contextlib.suppress(CorruptState):
             if shows_names and (path := (await paths.of([ino]))[ino]):
                 place = repr(path.decode(errors="replace"))
-        return f"the {job} of {place} in volume {volume.name} fails{f', like {count - 1} more' * (count > 1)}: {why}"
+        others = f", like {count - 1} more" if count > 1 else ""
+        return f"the {job} of {place} in volume {volume.name} fails{others}: {reason}"
 
     for volume in volumes:
         if overdue := leader_state.overdue_schedules.get(volume.id):
             ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
-            told.schedules_overdue.append(await sentence("snapshot schedule", volume, ino, len(overdue), first.why))
+            status.schedules_overdue.append(await sentence("snapshot schedule", volume, ino, len(overdue), first.why))
         if failing := leader_state.failing_policies(volume.id):
-            ino, why = min(failing.items())
-            told.policies_failing.append(await sentence("policy", volume, ino, len(failing), why))
+            ino, reason = min(failing.items())
+            status.policies_failing.append(await sentence("policy", volume, ino, len(failing), reason))
 
 
 async def _add_leader(
-    told: admin_pb2.StatusReply,
+    status: admin_pb2.StatusReply,
     resources: ServerResources,
     leader_state: ElectedState,
     volumes: Sequence[Volume],
     *,
     brief: bool,
 ) -> None:
-    told.overheads.extend(() if brief else leader_state.overhead_survey.overheads[:_OVERHEADS_MAX])
-    told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
-    for quota in told.soft_exceeded:
+    status.overheads.extend(() if brief else leader_state.overhead_survey.overheads[:_OVERHEADS_MAX])
+    status.soft_exceeded.extend(leader_state.limit_survey.exceeded())
+    for quota in status.soft_exceeded:
         quota.soft_exceeded_since_ns = resources.time.shown_ns(quota.soft_exceeded_since_ns)
-    _add_leases(told, leader_state.leases)
+    _add_leases(status, leader_state.leases)
     for client, path, place in () if brief else dict.fromkeys(leader_state.activity.set_aside):
-        told.set_aside.add(client=client, path=path, place=place)
-    told.inodes_shared = leader_state.tables.interest.watches
-    listed = leader_state.tables.all_sessions()
+        status.set_aside.add(client=client, path=path, place=place)
+    status.inodes_shared = leader_state.tables.interest.watches
+    live_sessions = leader_state.tables.all_sessions()
     if brief:
-        listed = await _count_by_ca(told, listed)
-    async for one in sessions(resources.store, leader_state, listed):
-        told.sessions.append(one)
+        live_sessions = await _count_by_ca(status, live_sessions)
+    async for session in sessions(resources.store, leader_state, live_sessions):
+        status.sessions.append(session)
 
 
-async def _add_volumes(told: admin_pb2.StatusReply, txn: ReadTxn, volumes: Sequence[Volume], *, brief: bool) -> None:
+async def _add_volumes(status: admin_pb2.StatusReply, txn: ReadTxn, volumes: Sequence[Volume], *, brief: bool) -> None:
     async for volume in paced(volumes):
         if owner := store_lost(volume.settings_json):
-            told.stores_lost.append(lost_text(volume.name, owner))
+            status.stores_lost.append(lost_text(volume.name, owner))
         if not brief and (usage := usage_of(txn, volume)) is not None:
-            told.inodes += usage.used.inodes + usage.trash.inodes
+            status.inodes += usage.used.inodes + usage.trash.inodes
 
 
-async def _count_by_ca(told: admin_pb2.StatusReply, every: Sequence[LiveSession]) -> list[LiveSession]:
+async def _count_by_ca(status: admin_pb2.StatusReply, live_sessions: Sequence[LiveSession]) -> list[LiveSession]:
     """Add the number of sessions of each CA to the reply. Returns the sessions whose certificate expires soon."""
     counts, expiring, now_s = Counter[str](), [], time.time()
-    async for session in paced(every):
+    async for session in paced(live_sessions):
         certificate = session.certificate
         counts[certificate.ca if certificate is not None else ""] += 1
         if certificate is not None and certificate_expiry.is_near(certificate.expires_s, now_s):
             expiring.append(session)
-    told.sessions_by_ca.update(counts)
+    status.sessions_by_ca.update(counts)
     return expiring
 
 
-def _certificate(one: Verified | None) -> dict[str, Any]:
-    """The fields that a node and a session have in common."""
-    if one is None:
+def _certificate(certificate: Verified | None) -> dict[str, Any]:
+    """Return the certificate fields that the status of a node and of a session have in common."""
+    if certificate is None:
         return {}
-    soon = certificate_expiry.is_near(one.expires_s, time.time())
-    return {"ca": one.ca, "certificate_expires_s": one.expires_s, "certificate_expiring": soon}
+    is_expiring = certificate_expiry.is_near(certificate.expires_s, time.time())
+    return {"ca": certificate.ca, "certificate_expires_s": certificate.expires_s, "certificate_expiring": is_expiring}
 
 
-def _add_leases(told: admin_pb2.StatusReply, leases: LeaseTable) -> None:
-    told.directories_leased = len(leases)
-    told.leases_recalled = leases.recalled
-    told.slowest_recall_ms = round(leases.slowest.seconds * 1000)
-    told.slowest_recall_client = leases.slowest.client
+def _add_leases(status: admin_pb2.StatusReply, leases: LeaseTable) -> None:
+    status.directories_leased = len(leases)
+    status.leases_recalled = leases.recalled
+    status.slowest_recall_ms = round(leases.slowest.seconds * 1000)
+    status.slowest_recall_client = leases.slowest.client
 
 
 async def sessions(
-    txn: ReadTxn, leader_state: ElectedState, wanted: Sequence[LiveSession]
+    txn: ReadTxn, leader_state: ElectedState, live_sessions: Sequence[LiveSession]
 ) -> AsyncIterator[admin_pb2.SessionStatus]:
     """The status of these sessions."""
-    names = {volume.id: volume.name for volume in reads.volumes(txn)} if wanted else {}
-    async for session in paced(wanted):
+    names = {volume.id: volume.name for volume in reads.volumes(txn)} if live_sessions else {}
+    async for session in paced(live_sessions):
         group, members = leader_state.tables.groups.of_session(session.id)
         yield admin_pb2.SessionStatus(
             session=session.id,

@@ -32,11 +32,11 @@ _MISSING: Final = (errno.ENOENT, errno.ESTALE)
 
 
 class _Size(NamedTuple):
-    """Sorts children by what they hold."""
+    """A directory entry with its usage. The tuples sort by usage."""
 
     size: int
     inodes: int
-    cookie: int  # no two are equal, so that nothing behind it is compared
+    cookie: int  # unique, so the later fields are never compared
     name: bytes
     ino: int
     type: int
@@ -47,9 +47,12 @@ class _Size(NamedTuple):
 async def summary(
     txn: ReadTxn, ino: int, depth: int, entries: int, read_max: int = sys.maxsize, scope: GrantScope | None = None
 ) -> admin_pb2.SummaryReply:
-    """The usage below a directory. For the first `depth` levels it includes the largest `entries` children of each directory,
-    and the others as one sum. Depth 0 reads a single account, however large the tree. Of each directory, about `read_max`
-    entries are read. A directory that the users of `scope` may not list counts among the others. Raises AdminError, FsError."""
+    """Return the usage below a directory. Raises AdminError, FsError.
+
+    For the first `depth` levels, the reply lists the `entries` largest children of each directory, and sums up the others.
+    Depth 0 reads a single account, however large the tree. At most about `read_max` entries of each directory are read. A
+    directory that the users of `scope` may not list is only included in the sum of the others.
+    """
     if depth > DEPTH_MAX or entries > ENTRIES_MAX:
         raise AdminError(errno.EINVAL, "too-much", f"a summary has at most {DEPTH_MAX} levels and {ENTRIES_MAX} entries each")
     inode = reads.getattr(txn, ino)
@@ -58,22 +61,22 @@ async def summary(
         cost = cost_of(inode)
         reply.nodes.add(ino=ino, type=inode.mode >> 12, bytes=cost.bytes, files=cost.files)
         return reply
-    held = quotas.of_directory(txn, ino)
-    reply.nodes.add(ino=ino, type=_DIRECTORY_TYPE, bytes=held.bytes, files=held.files, dirs=held.dirs)
+    account = quotas.of_directory(txn, ino)
+    reply.nodes.add(ino=ino, type=_DIRECTORY_TYPE, bytes=account.bytes, files=account.files, dirs=account.dirs)
     level = [0]
     for _ in range(depth):
-        following: list[int] = []
-        for at in level:
+        next_level: list[int] = []
+        for position in level:
             if len(reply.nodes) + entries > NODES_MAX:
                 reply.truncated = True
                 return reply
-            following += await _add_children(txn, reply, at, entries, read_max, scope)
-        level = following
+            next_level += await _add_children(txn, reply, position, entries, read_max, scope)
+        level = next_level
     return reply
 
 
 async def _add_children(
-    txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, entries: int, read_max: int, scope: GrantScope | None
+    txn: ReadTxn, reply: admin_pb2.SummaryReply, position: int, entries: int, read_max: int, scope: GrantScope | None
 ) -> list[int]:
     """Add the children of a directory that is in the reply already. Returns the positions of those that are directories."""
     largest: list[_Size] = []
@@ -81,15 +84,16 @@ async def _add_children(
     after = 0
     while True:
         try:
-            page = reads.readdir(txn, reply.nodes[at].ino, after, PAGE, attrs=True)
+            page = reads.readdir(txn, reply.nodes[position].ino, after, PAGE, attrs=True)
         except FsError as error:
             if error.errno in _MISSING:
                 return []  # removed meanwhile
             raise
-        if scope is not None and not scope.shows_usage(reads.getattr(txn, reply.nodes[at].ino)):
-            return []  # closed meanwhile
+        if scope is not None and not scope.shows_usage(reads.getattr(txn, reply.nodes[position].ino)):
+            return []  # the caller lost access meanwhile
         for child, inode in _sizes(txn, page):
-            after, is_shown = child.cookie, scope is None or scope.shows_usage(inode)
+            after = child.cookie
+            is_shown = scope is None or scope.shows_usage(inode)
             if is_shown and len(largest) < entries:
                 heapq.heappush(largest, child)
             else:
@@ -98,38 +102,49 @@ async def _add_children(
         if page.eof:
             break
         if (read_max := read_max - PAGE) <= 0:
-            reply.partial, rest = True, _without(reply.nodes[at], largest)
+            reply.partial, rest = True, _without(reply.nodes[position], largest)
             break
         await asyncio.sleep(0)
-    found = []
-    for one in sorted(largest, reverse=True):
-        if _is_directory(one):
-            found.append(len(reply.nodes))
-        reply.nodes.add(parent=at, name=one.name, ino=one.ino, type=one.type, bytes=one.size, files=one.files, dirs=one.dirs)
+    subdirectories = []
+    for entry in sorted(largest, reverse=True):
+        if _is_directory(entry):
+            subdirectories.append(len(reply.nodes))
+        reply.nodes.add(
+            parent=position,
+            name=entry.name,
+            ino=entry.ino,
+            type=entry.type,
+            bytes=entry.size,
+            files=entry.files,
+            dirs=entry.dirs,
+        )
     if any(rest):
-        reply.nodes.add(parent=at, bytes=rest[0], files=rest[1], dirs=rest[2])
-    return found
+        reply.nodes.add(parent=position, bytes=rest[0], files=rest[1], dirs=rest[2])
+    return subdirectories
 
 
 def _without(whole: admin_pb2.SummaryNode, children: list[_Size]) -> list[int]:
-    """The bytes, files and directories that remain. The figures are of different moments, so a difference may be negative."""
+    """Return the bytes, files and directories of `whole` that are not in `children`.
+
+    The figures were read at different times, so negative differences are clamped to 0.
+    """
     return [
-        max(whole.bytes - sum(one.size for one in children), 0),
-        max(whole.files - sum(one.files for one in children), 0),
-        max(whole.dirs - sum(one.dirs + _is_directory(one) for one in children), 0),
+        max(whole.bytes - sum(entry.size for entry in children), 0),
+        max(whole.files - sum(entry.files for entry in children), 0),
+        max(whole.dirs - sum(entry.dirs + _is_directory(entry) for entry in children), 0),
     ]
 
 
-def _is_directory(one: _Size) -> bool:
-    return one.type == _DIRECTORY_TYPE
+def _is_directory(entry: _Size) -> bool:
+    return entry.type == _DIRECTORY_TYPE
 
 
 def _sizes(txn: ReadTxn, page: reads.Page) -> Iterator[tuple[_Size, Inode]]:
     for name, cookie, dentry, inode in page.entries:
         assert inode is not None
         if inode.is_dir:
-            held = quotas.of_directory(txn, inode.ino)
-            cost = (held.bytes, held.files, held.dirs)
+            account = quotas.of_directory(txn, inode.ino)
+            cost = (account.bytes, account.files, account.dirs)
         else:
             cost = cost_of(inode)
         yield _Size(cost[0], cost[1] + cost[2], cookie, name, inode.ino, dentry.type, cost[1], cost[2]), inode

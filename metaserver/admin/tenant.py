@@ -1,7 +1,7 @@
 """What a caller with mount grants may see and change through the admin port, or a session's calls (session_calls.py).
 
-A path is compared with the grants before it is looked up, and an inode outside is reported as gone. So no answer tells what
-exists outside (invariant A2).
+A path is compared with the grants before it is looked up, and an inode outside them is reported as missing. So no answer
+reveals what exists outside (invariant A2).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from keelfs.protos import admin_pb2
 
 @dataclass(frozen=True, slots=True)
 class GrantScope:
-    """A mount grant, and its directory in one volume. `named`: a path that the caller has given, and so knows."""
+    """A mount grant and its directory in one volume. `named` is a path that the caller gave, and so already knows."""
 
     txn: ReadTxn
     grant: Grant
@@ -47,9 +47,10 @@ class GrantScope:
         """Whether the grant's users could find this path by listing directories."""
         if not self.grant.covers(self.volume, path):
             return False
-        inode, names, named = reads.getattr(self.txn, self.subtree.top), self._below(path), self._below(self.named)
+        inode = reads.getattr(self.txn, self.subtree.top)
+        names, known_names = self._below(path), self._below(self.named)
         for depth, name in enumerate(names, 1):
-            if not self.subtree.permits(inode, EXEC if names[:depth] == named[:depth] else READ | EXEC):
+            if not self.subtree.permits(inode, EXEC if names[:depth] == known_names[:depth] else READ | EXEC):
                 return False
             try:
                 inode = reads.lookup(self.txn, inode.ino, name)
@@ -66,11 +67,14 @@ class GrantScope:
             raise Denied("you may not list this directory, so its usage is hidden; check its mode and owner")
 
     def is_own(self, identity: str) -> bool:
-        """Whether the identity is the caller, or one of its tokens. A session's user shares that identity with strangers."""
+        """Whether the identity is the caller's, or one of its tokens.
+
+        This is never true for a session, whose user may share the mount's identity with other users.
+        """
         return not self.is_session and RemoteCaller(identity).name == self.grant.name
 
     def shows(self, trail: Trail) -> bool:
-        """Whether a place in the changelog was inside at its time."""
+        """Whether a path in the changelog was inside the grant at the time of the change."""
         if self.subtree.top not in trail.through:
             return False
         if trail.path:
@@ -82,7 +86,8 @@ class GrantScope:
         """The inode at a path that the grant covers. Raises FsError, Denied."""
         inode = reads.getattr(self.txn, self.subtree.top)
         names = components(path)
-        reads.require_same_volume(self.txn, inode, names, skipped := len(components(self.grant.path)))
+        skipped = len(components(self.grant.path))
+        reads.require_same_volume(self.txn, inode, names, skipped)
         for depth, name in enumerate(names[skipped:], skipped + 1):
             if inode.is_dir and not self.subtree.may_enter(inode.ino):
                 raise Denied("the grant's users may not search a directory of this path; check its mode and owner")
@@ -95,7 +100,7 @@ class GrantScope:
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """A caller and its mount grants. Every method raises Denied or FsError.
+    """A caller and its mount grants. Every method may raise Denied or FsError.
 
     A session may act for a plain user, who must not guess inode numbers. So it has to name files by their paths."""
 
@@ -112,15 +117,18 @@ class Tenant:
         return bool(self.session_top or self.wider)
 
     def scopes(self, volume: str) -> list[GrantScope]:
-        """The grants whose directories exist in the volume, the longest path first. Valid for one state only."""
-        grants = self._with(f"for volume {volume[:80]!r}", lambda one: one.volume in (volume, ALL_VOLUMES)).grants
+        """Return a scope for each grant whose directory exists in the volume, the longest path first.
+
+        The scopes are valid only until the state changes.
+        """
+        grants = self._restricted_to(f"for volume {volume[:80]!r}", lambda grant: grant.volume in (volume, ALL_VOLUMES)).grants
         tops = {grant: _top(self.txn, volume, grant) for grant in grants}
-        found = [
-            GrantScope(self.txn, one, volume, Subtree(self.txn, one, top), self.is_session)
-            for one, top in tops.items()
-            if top is not None and self.session_top in (0, top.ino) and self._is_within_reach(volume, one, top)
+        scopes = [
+            GrantScope(self.txn, grant, volume, Subtree(self.txn, grant, top), self.is_session)
+            for grant, top in tops.items()
+            if top is not None and self.session_top in (0, top.ino) and self._is_within_reach(volume, grant, top)
         ]
-        return sorted(found, key=lambda one: (-len(one.grant.path), one.grant.volume != volume))
+        return sorted(scopes, key=lambda scope: (-len(scope.grant.path), scope.grant.volume != volume))
 
     def _is_within_reach(self, volume: str, grant: Grant, top: Inode) -> bool:
         """Whether the grant that a token narrows reaches the token's directory itself; see `Permits.outer_grants`."""
@@ -132,7 +140,7 @@ class Tenant:
         return outer_top is not None and Subtree(self.txn, outer, outer_top).contains(top)
 
     def find(self, volume: str, path: bytes, ino: int = 0) -> tuple[Inode, GrantScope]:
-        """An inode by number, or else by path."""
+        """Find an inode by number, or by path if `ino` is 0, and return it with the scope that covers it."""
         if len(path) > wire.PATH_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG, f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
         if ino:
@@ -141,7 +149,7 @@ class Tenant:
                 if inode is not None and scope.subtree.contains(inode):
                     return inode, scope
             raise gone(ino)
-        for scope in self._with("for this path", lambda one: one.covers(volume, path)).scopes(volume):
+        for scope in self._restricted_to("for this path", lambda grant: grant.covers(volume, path)).scopes(volume):
             return scope.resolve(path), replace(scope, named=path)
         raise FsError(errno.ENOENT, "the grant's directory does not exist")
 
@@ -150,7 +158,7 @@ class Tenant:
         if changes and self.wider:
             raise Denied("a token cannot change quotas; use a certificate whose grant has --quotas")
         if account.kind != QUOTA_DIRECTORY:
-            is_whole = any(one.subtree.is_whole for one in self.scopes(account.volume))
+            is_whole = any(scope.subtree.is_whole for scope in self.scopes(account.volume))
             if changes or not (is_whole or (account.kind, account.number) in self.owners(account.volume)):
                 raise Denied("you have no access to this quota, which applies to the whole volume; ask an administrator")
             return account.number
@@ -158,31 +166,35 @@ class Tenant:
         if scope.is_session:
             scope.require_usage_shown(inode)
         if changes and not any(
-            one.grant.quotas and one.grant.mode is Mode.READ_WRITE and one.subtree.may_enter(inode.parent)
-            for one in self.scopes(account.volume)
+            candidate.grant.quotas and candidate.grant.mode is Mode.READ_WRITE and candidate.subtree.may_enter(inode.parent)
+            for candidate in self.scopes(account.volume)
         ):
             raise Denied(f"{self.name} needs a read-write grant with --quotas for a directory above this one")
         return inode.ino
 
     def owners(self, volume: str) -> list[tuple[int, int]]:
-        """The kinds and numbers of the tenant's own accounts of users and groups, if it may see only those."""
-        grants = [one.grant for one in self.scopes(volume) if one.limits_users and (self.sees_owners or not one.grant.path)]
-        users = {(QUOTA_USER, uid) for one in grants for uid in one.users}
-        return sorted(users | {(QUOTA_GROUP, gid) for one in grants for gid in one.groups})
+        """Return the (kind, number) of the user and group accounts of a tenant that may see only its own."""
+        grants = [
+            scope.grant for scope in self.scopes(volume) if scope.limits_users and (self.sees_owners or not scope.grant.path)
+        ]
+        users = {(QUOTA_USER, uid) for grant in grants for uid in grant.users}
+        return sorted(users | {(QUOTA_GROUP, gid) for grant in grants for gid in grant.groups})
 
     def accounts(self, volume: str, accounts: list[OwnedAccount]) -> list[OwnedAccount]:
         """The accounts that this tenant's list of quotas may include."""
-        subtrees = [one.subtree for one in self.scopes(volume)]
+        subtrees = [scope.subtree for scope in self.scopes(volume)]
         if any(subtree.is_whole for subtree in subtrees):
             return accounts
-        directories = [one for one in accounts if one.kind == QUOTA_DIRECTORY]
-        return [one for one in directories if any(subtree.may_enter(one.number) for subtree in subtrees)]
+        directories = [account for account in accounts if account.kind == QUOTA_DIRECTORY]
+        return [account for account in directories if any(subtree.may_enter(account.number) for subtree in subtrees)]
 
     def remover(self, request: admin_pb2.RemoveTreeRequest, claimed: Cred) -> Cred:
         """Check a request to remove a tree, and return the user who does it."""
-        volume, above = request.volume, request.path.strip(b"/").rpartition(b"/")[0]
-        writing = self._with("to remove this path", lambda one: one.mode is Mode.READ_WRITE and one.covers(volume, above))
-        grant = writing.find(volume, request.path)[1].grant
+        volume, parent_path = request.volume, request.path.strip(b"/").rpartition(b"/")[0]
+        writer = self._restricted_to(
+            "to remove this path", lambda grant: grant.mode is Mode.READ_WRITE and grant.covers(volume, parent_path)
+        )
+        grant = writer.find(volume, request.path)[1].grant
         if request.skip_trash and grant.path:
             raise Denied("only a grant for the whole volume may bypass the trash; leave out --skip-trash")
         if not grant.users:
@@ -191,11 +203,11 @@ class Tenant:
             raise Denied(f"the grant does not allow changes as uid {request.uid}")
         return Cred(grant.users[0] if grant.squash else request.uid, grant.groups[0], grant.groups)
 
-    def _with(self, what: str, fits: Callable[[Grant], bool]) -> Tenant:
-        fitting = tuple(filter(fits, self.grants))
-        if not fitting:
-            raise Denied(f"{self.name} has no grant {what}; `keelfs grant show {self.name}` lists its grants")
-        return replace(self, grants=fitting)
+    def _restricted_to(self, purpose: str, matches: Callable[[Grant], bool]) -> Tenant:
+        matching = tuple(filter(matches, self.grants))
+        if not matching:
+            raise Denied(f"{self.name} has no grant {purpose}; `keelfs grant show {self.name}` lists its grants")
+        return replace(self, grants=matching)
 
 
 def _top(txn: ReadTxn, volume: str, grant: Grant) -> Inode | None:

@@ -45,40 +45,40 @@ async def remove_tree(
     txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RemoveTreeRequest, call: Call, claims: Claims
 ) -> admin_pb2.RemoveTreeReply:
     """Remove a file or tree by path. Raises AdminError and FsError."""
-    above, _, name = request.path.strip(b"/").rpartition(b"/")
+    parent_path, _, name = request.path.strip(b"/").rpartition(b"/")
     if not name:
         raise AdminError(errno.EBUSY, "root", "this is the root of a volume; `keelfs volume destroy` removes the volume")
     cred = remover(request, call)
-    parent = reads.at_path(txn, volume.root, above)
+    parent = reads.at_path(txn, volume.root, parent_path)
     inode = reads.lookup(txn, parent.ino, name)
     if request.ino and request.ino != inode.ino:
         raise FsError(errno.ESTALE, "the path now leads to another file or directory")
-    held = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
-    if held is not None and (attached := await anext(junction_admin.below(txn, volume.id, inode.ino), None)):
+    account = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
+    if account is not None and (attached := await anext(junction_admin.below(txn, volume.id, inode.ino), None)):
         raise FsError(errno.EBUSY, f"volume {attached[0]!r} is attached in this tree; detach it with `keelfs volume detach`")
     claims.require_settled(volume.id, (parent.ino,), tree=inode.ino if inode.is_dir else 0)
     result = await writes.call(ops.RemoveTree(parent.ino, name, request.skip_trash, cred), by=call.identity)
     require_success(result)
     return admin_pb2.RemoveTreeReply(
         ino=inode.ino,
-        files=held.files if held is not None else 1,
-        directories=held.dirs + 1 if held is not None else 0,
-        bytes=held.bytes if held is not None else inode.allocated,
+        files=account.files if account is not None else 1,
+        directories=account.dirs + 1 if account is not None else 0,
+        bytes=account.bytes if account is not None else inode.allocated,
         kept=bool(result.arrivals),
     )
 
 
 async def pages(txn: ReadTxn, volume: Volume) -> AsyncGenerator[admin_pb2.TrashPage, None]:
     """Everything in the trash, oldest hour first. Files added or removed meanwhile may be missing."""
-    kept = trash.of_volume(txn, volume.id)
-    for hour in _entries(txn, kept.ino) if kept is not None else ():
+    trash_root = trash.of_volume(txn, volume.id)
+    for hour in _entries(txn, trash_root.ino) if trash_root is not None else ():
         for owner in _entries(txn, hour.dentry.ino):
             after = 0
             while after >= 0:
                 entries, after = listing_page(txn, owner.dentry.ino, after, PAGE)
-                found = [_trashed(txn, one) for one in entries]
+                trash_entries = [_trashed(txn, entry) for entry in entries]
                 yield admin_pb2.TrashPage(
-                    hour=hour.name.decode(), uid=int(owner.name), directory=owner.dentry.ino, entries=found
+                    hour=hour.name.decode(), uid=int(owner.name), directory=owner.dentry.ino, entries=trash_entries
                 )
                 await asyncio.sleep(0)
 
@@ -109,20 +109,23 @@ async def restore(
     claims.require_settled(volume.id, [move.parent for move in request.moves])
     outcomes: list[ops.Result] = []
     while moves := request.moves[len(outcomes) : len(outcomes) + MOVES_STEP]:
-        count = moves_per_entry(txn, [one.parent for one in moves])
-        outcomes += await asyncio.gather(*[_move(txn, writes, volume, one, by) for one in moves[:count]])
-    return admin_pb2.RestoreReply(moved=[admin_pb2.RestoreResult(errno=one.errno, detail=one.detail) for one in outcomes])
+        count = moves_per_entry(txn, [move.parent for move in moves])
+        outcomes += await asyncio.gather(*[_move(txn, writes, volume, move, by) for move in moves[:count]])
+    return admin_pb2.RestoreReply(
+        moved=[admin_pb2.RestoreResult(errno=outcome.errno, detail=outcome.detail) for outcome in outcomes]
+    )
 
 
 async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.RestoreMove, by: str) -> ops.Result:
     """Rename an entry out of the trash. A step submits all its renames at once, so they share a log entry, in order."""
     try:
         source, target = reads.getattr(txn, move.directory), reads.getattr(txn, move.parent)
-    except FsError as gone:
-        return ops.Result(gone.errno, gone.detail)
+    except FsError as error:
+        return ops.Result(error.errno, error.detail)
     if not source.flags & TRASH or {source.volume, target.volume} != {volume.id}:
         return ops.Result(errno.EINVAL, f"directory {move.directory} is not in the volume's trash")
     result = await writes.call(ops.Rename(source.ino, move.entry, target.ino, move.name, RENAME_RESTORE, ops.ROOT), by=by)
     if not result.errno and len(move.entry) == NAME_MAX and result.inode is not None:
-        await writes.call(ops.RemoveXattr(Ino(result.inode.ino), trash.FULL_NAME, ops.ROOT))  # ENODATA: it fitted exactly
+        # ENODATA is ignored: it means that the name fit exactly, and was not truncated.
+        await writes.call(ops.RemoveXattr(Ino(result.inode.ino), trash.FULL_NAME, ops.ROOT))
     return result

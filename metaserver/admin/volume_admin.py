@@ -46,12 +46,12 @@ def _mounts(leader_state: LeaderState, volume: Volume) -> int:
 def require_no_mounts_to_encrypt(leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
     if "encryption" in encodings_in(changes_json) - encodings_in(volume.settings_json):
         clients = _mounts(leader_state, volume)
-        if clients:  # they have no key, and could write no more
+        if clients:  # they have no key, so they could no longer write
             raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has mounts ({clients}); unmount them first")
 
 
 def leaves_store(settings_json: str, changes_json: str) -> bool:
-    """Whether the changes end a move: the previous store is no longer read."""
+    """Whether the changes complete a move to another store, after which the previous store is no longer read."""
     try:
         return bool(json.loads(changes_json)["far_store"] == "" and json.loads(settings_json)["far_store"])
     except (ValueError, RecursionError, LookupError, TypeError):
@@ -61,23 +61,29 @@ def leaves_store(settings_json: str, changes_json: str) -> bool:
 async def destroy(
     txn: ReadTxn, leader_state: LeaderState, volume: Volume, request: admin_pb2.DestroyVolumeRequest, by: str
 ) -> admin_pb2.DestroyVolumeReply:
-    """Remove a volume's backups, sessions and metadata, or only check or begin that. Raises AdminError."""
+    """Remove a volume's backups, sessions and metadata. Raises AdminError.
+
+    With `request.check_only`, only check that this is allowed. With `request.begin_only`, mark the volume as destroyed, but
+    leave its metadata.
+    """
     _require_destroyable(txn, leader_state, volume, force=request.force)
     if request.check_only:
         return admin_pb2.DestroyVolumeReply()
     async with leader_state.volume_backups.destroying(volume):
         try:
-            _require_destroyable(txn, leader_state, volume, force=request.force)  # the store may have taken seconds
+            # Check again, because removing the backups from the store may have taken seconds.
+            _require_destroyable(txn, leader_state, volume, force=request.force)
         except AdminError as error:
-            why = f"{error}. The volume stays, but its earlier backups were already removed"
-            raise AdminError(error.errno, error.reason, why) from error
+            message = f"{error}. The volume stays, but its earlier backups were already removed"
+            raise AdminError(error.errno, error.reason, message) from error
         # The first step marks the volume, so that no client can attach any more.
         limit = 0 if request.begin_only else _DESTROY_STEP
         removed = inodes = await _destroy_step(leader_state, volume, by, limit)
         for session in [session for session in leader_state.sessions if session.volume == volume.id]:
             await leader_state.sessions.close(session, expired=True)
         if request.begin_only:
-            if leader_state.archiver.is_on:  # or a restore could bring the volume back without its objects
+            # Without this wait, a restore could bring the volume back without its objects.
+            if leader_state.archiver.is_on:
                 await leader_state.archiver.wait_until_deletable(plan_of(volume).store, WAIT_S)
             return admin_pb2.DestroyVolumeReply()
         while inodes:
@@ -103,8 +109,8 @@ def _require_unused(txn: ReadTxn, volume: Volume, attached: int) -> None:
     has_trash = trash.of_volume(txn, volume.id) is not None
     inodes = reads.statfs(txn, volume.id).usage.inodes - 1 - has_trash  # the root itself, and .trash
     if inodes > 0:
-        where = ", counting its trash" if has_trash else ""
-        message = f"volume {volume.name!r} is not empty ({inodes} inodes{where}); empty it, or use --force"
+        note = ", counting its trash" if has_trash else ""
+        message = f"volume {volume.name!r} is not empty ({inodes} inodes{note}); empty it, or use --force"
         raise AdminError(errno.ENOTEMPTY, "not-empty", message)
 
 
@@ -117,9 +123,9 @@ async def _forget_slices(txn: ReadTxn, leader_state: LeaderState, volume: Volume
     their objects are below `<volume>/` in its store, and the command that destroys the volume removes them."""
     count = 0
     async for page in status.pending_deletion_pages(txn, wire.FINISHED_MAX):
-        if gone := tuple([one.slice for one in page if one.volume == volume.id]):
-            require_done(await leader_state.writes.call(ops.FinishDeletes(gone)), volume.name)
-        count += len(gone)
+        if slices := tuple([deletion.slice for deletion in page if deletion.volume == volume.id]):
+            require_done(await leader_state.writes.call(ops.FinishDeletes(slices)), volume.name)
+        count += len(slices)
     return count
 
 

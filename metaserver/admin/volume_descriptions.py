@@ -1,4 +1,4 @@
-"""Describes volumes for the admin port. A list may have ten thousand, so what they share is read and encoded only once."""
+"""Describes volumes for the admin port. A list may have 10,000 volumes, so their common fields are read and encoded once."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keelfs.protos import admin_pb2
 
 
 class VolumeDescriber:
-    """For one call. `pending_deletions`: their number by volume."""
+    """Describes the volumes of one call. `pending_deletions` has the number of slices in the delete queue, by volume."""
 
     def __init__(self, resources: ServerResources, pending_deletions: Mapping[int, int]) -> None:
         self._txn = txn = resources.store
@@ -31,25 +31,28 @@ class VolumeDescriber:
             owner=self._cluster,
         )
 
-    def describe(self, volume: Volume, told: admin_pb2.Volume) -> admin_pb2.Volume:
-        """Fill in `told`. Damaged records leave their fields empty, because fsck lists the volumes before it repairs them."""
+    def describe(self, volume: Volume, message: admin_pb2.Volume) -> admin_pb2.Volume:
+        """Fill in and return `message`.
+
+        A damaged record only leaves its fields empty, because fsck must list the volumes before it can repair them.
+        """
         txn = self._txn
-        told.CopyFrom(self._shared)
-        told.name, told.id, told.root, told.created_ns = volume.name, volume.id, volume.root, volume.created_ns
-        told.settings_json = volume.settings_json
+        message.CopyFrom(self._shared)
+        message.name, message.id, message.root, message.created_ns = volume.name, volume.id, volume.root, volume.created_ns
+        message.settings_json = volume.settings_json
         if not volume.is_live:
-            told.destroyed, told.loading = volume.destroyed, volume.loading
+            message.destroyed, message.loading = volume.destroyed, volume.loading
         if (usage := usage_of(txn, volume)) is not None:
-            (told.bytes_used, told.inodes_used), (told.trash_bytes, told.trash_inodes) = usage
+            (message.bytes_used, message.inodes_used), (message.trash_bytes, message.trash_inodes) = usage
         if volume.id in self._pending_deletions:
-            told.slices_pending_deletion = self._pending_deletions[volume.id]
-        if (held := self._quarantines.get(volume.id)) is not None:
-            told.quarantine.CopyFrom(status.told_quarantine(volume.name, held))
+            message.slices_pending_deletion = self._pending_deletions[volume.id]
+        if (record := self._quarantines.get(volume.id)) is not None:
+            message.quarantine.CopyFrom(status.describe_quarantine(volume.name, record))
         if (move := self._move(volume)).was_attempted:
-            told.moves, told.owner = move.moves, move.owner_id(self._cluster)
+            message.moves, message.owner = move.moves, move.owner_id(self._cluster)
         if self._group:
-            told.outdated = catalog.is_listed_elsewhere(txn, volume.name, self._group)
-        return told
+            message.outdated = catalog.is_listed_elsewhere(txn, volume.name, self._group)
+        return message
 
     def _move(self, volume: Volume) -> moves.Move:
         try:

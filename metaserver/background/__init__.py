@@ -1,4 +1,4 @@
-"""What the leader does on its own: it reaps orphans, sweeps the trash, makes clones, and watches space and quotas.
+"""The leader's background work: it reaps orphans, sweeps the trash, makes clones, and watches space and quotas.
 
 leader/background_work.py starts these tasks; leader/elected_state.py starts those of space.py, overhead.py and limit_survey.py.
 """

@@ -5,7 +5,7 @@ the copy in a hidden place. The client's own operation comes last and moves the 
 steps, in proportion to the number of entries, and the copy appears completely or not at all.
 
 Rules
- - The snapshot keeps the slices that the copy needs, but may be deleted. A step is read and submitted without a pause, so the
+ - The snapshot keeps the slices that the copy needs, but may be deleted. A step is read and submitted without an await, so the
    log has it before any FinishDeletes of its slices. If the snapshot is gone after a step, the clone fails.
  - When a clone fails, its partial copy is removed like a removed tree (sweeper.py). A new leader does this before it makes
    clones, so two clones never share a key.
@@ -59,9 +59,9 @@ CLONES_MAX: Final = 4
 #: Limits of one step.
 STEP_PIECES: Final = 128
 STEP_BYTES: Final = 512 << 10
-#: A file may leave its directory just before that gets its snapshot.
+#: How often a clone is tried. The source file may be moved out of its directory just before the snapshot is taken.
 _ATTEMPTS: Final = 3
-_PARENTS_MAX: Final = 4  # of a file with several names, whose barriers are compared
+_PARENTS_MAX: Final = 4  # how many directories of a hard-linked file have their barriers compared
 RETRY_S: Final = 1.0
 
 _Key = tuple[int, int]
@@ -75,13 +75,16 @@ class CloneCounts(NamedTuple):
 
 
 class _Source(NamedTuple):
-    """An inode in a snapshot. `ino`: its number in the live state."""
+    """An inode in a snapshot. `ino` is its number in the live state."""
 
     view: SnapshotView
     ino: int
 
     def top(self) -> Inode:
-        """The source's top inode; ESTALE once the snapshot is deleted. Call it after each pause, before a walk goes on."""
+        """Return the source's top inode, or raise ESTALE if the snapshot was deleted.
+
+        Call this after each await, before a walk of the snapshot continues.
+        """
         if not self.view.exists() or (inode := self.view.inode(self.ino)) is None:
             raise FsError(errno.ESTALE, "the snapshot of the source was deleted during the clone")
         return inode
@@ -136,13 +139,16 @@ class Clones:
         self.tasks: Final = BackgroundTasks()
 
     def submit(self, item: Item, request: bytes, volume: int, done: Done, turns: Sequence[asyncio.Semaphore]) -> None:
-        """Execute a client's Clone. `done` is called as described in Writes.submit. `turns`: those of its budgets."""
+        """Execute a client's Clone. `done` is called as described in Writes.submit.
+
+        `turns` are the semaphores of the client's budgets, which the clone holds while it runs.
+        """
         if self.join(item.session, item.seq, done):
             return
-        before = self._under_way.get((item.session, item.seq))
+        previous = self._under_way.get((item.session, item.seq))
         clone = _Clone(item, request, volume, done, turns)
         self._under_way[clone.key] = clone
-        clone.task = self.tasks.start(self._guarded(clone, before), "clone")
+        clone.task = self.tasks.start(self._guarded(clone, previous), "clone")
 
     def join(self, session: int, seq: int, done: Done) -> bool:
         """Add a repeated request to its clone in progress, as Writes.join does. False if there is no such clone."""
@@ -168,22 +174,25 @@ class Clones:
 
     async def clear(self) -> None:
         """Remove the unfinished clones of earlier leaderships, at the start of a leadership."""
-        left = [(keys.number_at(key), keys.number_at(key, 9)) for key, _ in self._txn.scan(keys.CLONE)]
-        for key in left:
+        unfinished = [(keys.number_at(key), keys.number_at(key, 9)) for key, _ in self._txn.scan(keys.CLONE)]
+        for key in unfinished:
             _log.info("an unfinished clone is removed", session=key[0], seq=key[1])
             await self._drop(key)
         self._cleared.set()
 
     def give_up(self, volume: int) -> None:
         """Cancel the clones of a volume that a move has frozen. Their clients send them again."""
-        for clone in [one for one in self._under_way.values() if one.volume == volume]:
+        for clone in [clone for clone in self._under_way.values() if clone.volume == volume]:
             clone.answer(VolumeFrozen())
             del self._under_way[clone.key]
             if clone.task is not None:
                 clone.task.cancel()
 
     def clear_volume(self, volume: int) -> None:
-        """Like `clear`, for a volume that a move has thawed. The log has these operations before the steps of new clones."""
+        """Remove the unfinished clones of a volume that is no longer frozen by a move.
+
+        The removals enter the log before the steps of any new clone.
+        """
         for key in [key for key, _ in self._txn.scan(keys.CLONE)]:
             with contextlib.suppress(CorruptState):
                 if volumes.of_key(self._txn, key) == volume:
@@ -192,10 +201,10 @@ class Clones:
 
     # --- one clone ---
 
-    async def _guarded(self, clone: _Clone, before: _Clone | None) -> None:
+    async def _guarded(self, clone: _Clone, previous: _Clone | None) -> None:
         try:
-            if before is not None and before.task is not None:
-                await asyncio.wait([before.task])  # its partial copy is being removed
+            if previous is not None and previous.task is not None:
+                await asyncio.wait([previous.task])  # an earlier attempt with this key is still removing its partial copy
             await self._run(clone)
         except Exception as error:
             self._on_fatal(error)
@@ -205,12 +214,12 @@ class Clones:
 
     async def _run(self, clone: _Clone) -> None:
         await self._cleared.wait()
-        async with contextlib.AsyncExitStack() as taken:
+        async with contextlib.AsyncExitStack() as stack:
             for turns in (*clone.turns, self._turns):
-                await taken.enter_async_context(turns)
-            kept = machine.find_result(self._txn, *clone.key)
-            if kept is not None:
-                clone.answer(kept)
+                await stack.enter_async_context(turns)
+            stored_result = machine.find_result(self._txn, *clone.key)
+            if stored_result is not None:
+                clone.answer(stored_result)
                 return
             try:
                 clone.answer(await self._make(clone))
@@ -241,15 +250,18 @@ class Clones:
 
     @contextlib.asynccontextmanager
     async def _source(self, top: Inode) -> AsyncGenerator[_Source | None, None]:
-        """Yield `top` in its own snapshot, or in a new one; None if the file has moved before that was created."""
-        shown = WithSnapshots(self._txn)
-        if not shown.may_be_live(top.ino) and (view := shown.view_of(top.ino)) is not None:
+        """Yield `top` as a clone source: in the snapshot that it is in, or else in a temporary snapshot.
+
+        Yield None if the file was moved before the temporary snapshot was taken.
+        """
+        txn = WithSnapshots(self._txn)
+        if not txn.may_be_live(top.ino) and (view := txn.view_of(top.ino)) is not None:
             yield _Source(view, split(top.ino)[1])
             return
         directory = _directory_for(self._txn, top)
         async with self._snapshots.of(top.volume, directory) as view:
-            then = view.inode(top.ino)
-            yield _Source(view, top.ino) if then is not None and _directory_for(view, then) == directory else None
+            inode = view.inode(top.ino)
+            yield _Source(view, top.ino) if inode is not None and _directory_for(view, inode) == directory else None
 
     async def _require_space(self, clone: _Clone, source: _Source, cred: ops.Cred) -> None:
         total = Cost(0)
@@ -264,12 +276,13 @@ class Clones:
         has_classes, losses = slice_classes.has_any(self._txn), Losses()
 
         def is_archived(chunk: bytes) -> bool:
-            return has_classes and any(slice_classes.is_archived(self._txn, held.slice) for held in extents.slices(chunk))
+            return has_classes and any(slice_classes.is_archived(self._txn, stored.slice) for stored in extents.slices(chunk))
 
-        left = _barriers_left(self._txn, source, op)
-        walk, used = clone_walk.pieces(Paged(source.view), source.top(), op.cred, left, losses, is_archived), 0
+        source_barriers = _barriers_left(self._txn, source, op)
+        walk = clone_walk.pieces(Paged(source.view), source.top(), op.cred, source_barriers, losses, is_archived)
+        used = 0
         while True:
-            async with self._share.step(BACKLOG_FULL):  # a program waits for the clone, however small
+            async with self._share.step(BACKLOG_FULL):  # use the full share even for a small clone: a program is waiting
                 source.top()
                 if not (batch := _next_step(walk)):
                     return losses
@@ -279,11 +292,15 @@ class Clones:
                 result = await self._writes.call(grow, overtakes=True)
             source.top()
             require_success(result)
-            used, names = result.count, sum([1 for piece in batch if piece.name or piece.inode is not None])
+            used = result.count
+            names = sum([1 for piece in batch if piece.name or piece.inode is not None])
             clone.progress = clone.progress._replace(done=clone.progress.done + names)
 
     async def _place(self, clone: _Clone, op: ops.Clone) -> Result:
-        """Log the client's operation. It has the losses, so that a repeated request learns them from any leader."""
+        """Log the client's operation, which moves the copy into place.
+
+        The losses are logged with it, so that any leader can report them to a repeated request.
+        """
         request = wire.decode_request(clone.request)
         request.clone.losses = op.losses
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
@@ -305,7 +322,10 @@ class Clones:
 
 
 def _barriers_left(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permissions]:
-    """The barriers above a source: in its snapshot, and on the way to the snapshot. A file's most open directory counts."""
+    """Return the barriers above a source, both inside its snapshot and on the path to the snapshot.
+
+    For a file with several names, the directory with the fewest barriers counts.
+    """
     view, top, snapshot = source.view, source.top(), source.view.snapshot
     parents = list(ancestors.parents_of(view, top)) or [0]
     if op.parent in parents and snapshot.scope is not Scope.USER:
@@ -318,17 +338,17 @@ def _barriers_left(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permiss
     target = list(barriers.way_up(txn, op.parent, root))
     if top.ino == snapshot.directory:
         return barriers.between(txn, outside, target, op.cred.uid)
-    tried = [op.parent] if op.parent in parents else parents[:_PARENTS_MAX]
+    candidates = [op.parent] if op.parent in parents else parents[:_PARENTS_MAX]
     if snapshot.scope is Scope.USER:
-        inside = ([*barriers.way_up(view, parent, snapshot.directory)] for parent in tried)
-        ways = [way + outside for way in inside if way[-1] is not None] or [[None]]
+        inside = ([*barriers.way_up(view, parent, snapshot.directory)] for parent in candidates)
+        paths = [path + outside for path in inside if path[-1] is not None] or [[None]]
     else:  # the snapshot covers only one of a live file's directories
-        ways = [[*barriers.way_up(txn, parent, root)] for parent in tried]
-    return min((barriers.between(txn, way, target, op.cred.uid) for way in ways), key=len)
+        paths = [[*barriers.way_up(txn, parent, root)] for parent in candidates]
+    return min((barriers.between(txn, path, target, op.cred.uid) for path in paths), key=len)
 
 
 def _directory_for(txn: ReadTxn, inode: Inode) -> int:
-    """The directory itself, or one that has a name of the file; 0 if it has no name."""
+    """Return the inode's number if it is a directory, or else a directory that contains it; 0 if it has no name."""
     return inode.ino if inode.is_dir else next(iter(ancestors.parents_of(txn, inode)), 0)
 
 

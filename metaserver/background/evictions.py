@@ -1,7 +1,10 @@
-"""Chooses what leaves the trash before its time: the oldest entries of each account above its budget, and then of each volume
-above its capacity (core/space/budgets.py). sweeper.py proposes the steps.
+"""Chooses the entries to evict from the trash before they expire.
 
-Operations tell which accounts to look at. A survey of all budgets finds the rest, for example after a change of leader.
+These are the oldest entries of each account above its budget, and then of each volume above its capacity
+(core/space/budgets.py). sweeper.py proposes the steps.
+
+Applied operations mark the accounts to check. A periodic survey of all budgets finds the rest, for example after a change of
+leader.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
 
-#: Per step, which then takes about 25 ms.
+#: The most entries evicted in one step, which then takes about 25 ms.
 VICTIMS_MAX: Final = 256
 _LATER_S: Final = 0.02
 _PAGE: Final = 200
@@ -44,13 +47,14 @@ class Evictions:
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        self._wanted = asyncio.Event()
+        self._has_work = asyncio.Event()
         self._surveyed_s = -math.inf
-        self._accounts: dict[bytes, int] = {}  # of directories, users and groups -> their volume
+        self._accounts: dict[bytes, int] = {}  # directory, user and group accounts to check -> their volume
         self._volumes: set[int] = set()
         self._bounded: set[int] = set()  # volumes that have a capacity, and had something in the trash
-        self._later: dict[bytes, int] = {}  # like `_accounts`, until _LATER_S has passed
-        self._evicted: dict[bytes, int] = {}  # account -> up to which turn: a scan would have to pass all these deleted keys
+        self._later: dict[bytes, int] = {}  # accounts that are added to `_accounts` after _LATER_S
+        # The last evicted turn of each account. Scans start there, or they would have to skip all the deleted keys.
+        self._evicted: dict[bytes, int] = {}
 
     @property
     def handlers(self) -> Handlers:
@@ -67,7 +71,7 @@ class Evictions:
         elif inode.volume not in self._bounded:
             return
         self._volumes.add(inode.volume)
-        self._wanted.set()
+        self._has_work.set()
 
     def _on_limits(self, item: Item, _: Result) -> None:
         op = item.op
@@ -76,12 +80,12 @@ class Evictions:
             self.again(keys.tree(op.number) if is_tree else keys.owner(op.volume, OWNERS[op.kind], op.number), op.volume)
             return
         self._surveyed_s = -math.inf
-        self._wanted.set()
+        self._has_work.set()
 
     async def wait(self, interval_s: float) -> None:
-        """Return when there are accounts to look at. A survey is due every `interval_s`."""
+        """Wait until there are accounts to check. Run a survey every `interval_s`."""
         loop = asyncio.get_running_loop()
-        await wait_at_most(self._wanted, max(self._surveyed_s + interval_s - loop.time(), 0))
+        await wait_at_most(self._has_work, max(self._surveyed_s + interval_s - loop.time(), 0))
         if loop.time() >= self._surveyed_s + interval_s:
             self._surveyed_s = loop.time()
             await self._survey()
@@ -101,22 +105,24 @@ class Evictions:
             await asyncio.sleep(0)
 
     def take(self) -> list[tuple[bytes, int]]:
-        """The accounts to look at now, each with its volume. Volumes come last: a tenant's excess must not cost others their
-        trash."""
-        self._wanted.clear()
-        found = [*self._accounts.items(), *[(keys.ledger(volume), volume) for volume in self._volumes]]
+        """Remove and return the accounts to check now, each with its volume.
+
+        The accounts of whole volumes come last, so that one tenant's excess does not evict the trash of others.
+        """
+        self._has_work.clear()
+        accounts = [*self._accounts.items(), *[(keys.ledger(volume), volume) for volume in self._volumes]]
         self._accounts, self._volumes = {}, set()
-        return found
+        return accounts
 
     def again(self, account: bytes, volume: int) -> None:
-        """Look at the account in the next round too."""
+        """Check the account again in the next round."""
         if account[:1] != keys.LEDGER:
             self._accounts[account] = volume
         self._volumes.add(volume)
-        self._wanted.set()
+        self._has_work.set()
 
     def later(self, account: bytes, volume: int) -> None:
-        """Look at the account again in a moment."""
+        """Check the account again after _LATER_S."""
         if not self._later:
             asyncio.get_running_loop().call_later(_LATER_S, self._resume)
         self._later[account] = volume
@@ -134,16 +140,16 @@ class Evictions:
 
     def victims(self, account: bytes, volume: int) -> list[Victim]:
         """The next entries to evict for an account. Raises CorruptState."""
-        excess, found = self._excess(account, volume), list[Victim]()
+        excess, victims = self._excess(account, volume), list[Victim]()
         if not any(excess):
-            return found
+            return victims
         for turn, ino in islice(budgets.oldest(self._txn, account, self._evicted.get(account, 0)), VICTIMS_MAX):
             if (removal := budgets.find(self._txn, ino)) is not None:
-                found.append(Victim(turn, Ino(ino)))
+                victims.append(Victim(turn, Ino(ino)))
                 excess = budgets.plus(excess, removal.weight, -1)
             if max(excess) <= 0:
                 break
-        return found
+        return victims
 
     def evicted(self, account: bytes, last: Victim) -> None:
         self._evicted[account] = last.turn
@@ -157,7 +163,9 @@ class Evictions:
             else:
                 self._bounded.discard(volume)
             waiting = islice(chain(self._accounts.items(), self._later.items()), _PAGE)
-            busy = {key for key, its in waiting if its == volume and key != account}  # these evict their own excess
+            busy = {
+                key for key, key_volume in waiting if key_volume == volume and key != account
+            }  # these evict their own excess
             for leaving in (budget.other, *[self._excess(key, volume) for key in busy]):
                 used = budgets.plus(used, leaving, -1)
             return budgets.excess(used, settings.capacity)

@@ -33,9 +33,9 @@ from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.protos import admin_pb2, text_names
 
 INTERVAL_S: Final = 20.0
-REST: Final = 50  # the pause, as a multiple of the last survey's duration
-TOLD_MAX: Final = 1000
-_LEVELS_MAX: Final = 16  # a quota that is deeper in a removed tree still counts
+PAUSE_FACTOR: Final = 50  # the pause, as a multiple of the last survey's duration
+REPORTED_MAX: Final = 1000
+_LEVELS_MAX: Final = 16  # a quota that is deeper than this in a removed tree is still reported
 
 _log = get_logger(__name__)
 
@@ -57,35 +57,38 @@ class NearlyFull(NamedTuple):
 
 
 def _ratio(*gauges: tuple[int, int]) -> float | None:
-    """The largest of these pairs of usage and limit. None without a limit."""
+    """Return the largest ratio of these (usage, limit) pairs, at most 1; None if no pair has a limit."""
     return max([min(used / limit, 1.0) for used, limit in gauges if limit], default=None)
 
 
 def capacity_ratio(txn: ReadTxn, volume: int) -> float | None:
-    """The share of its capacity that a volume uses without its trash, 0 to 1. None if it has none, is gone, or is damaged."""
+    """Return the share of its capacity that a volume uses without its trash, from 0 to 1.
+
+    Return None if the volume has no capacity limit, no longer exists, or is damaged.
+    """
     try:
-        held = ledger(txn, volume)
-        if not (held.settings.capacity_bytes or held.settings.inodes_max):
+        volume_ledger = ledger(txn, volume)
+        if not (volume_ledger.settings.capacity_bytes or volume_ledger.settings.inodes_max):
             return None
-        usage, settings = quotas.without_trash(txn, volume, held)
+        usage, settings = quotas.without_trash(txn, volume, volume_ledger)
     except CorruptState:
         return None
     return _ratio((usage.bytes, settings.capacity_bytes), (usage.inodes, settings.inodes_max))
 
 
-def hard_ratio(held: KeptAccount) -> float:
+def hard_ratio(account: KeptAccount) -> float:
     """The share of its hard limits that an account uses, 0 to 1."""
-    if (limits := held.limits) is None:
+    if (limits := account.limits) is None:
         return 0.0
-    return _ratio((held.bytes, limits.bytes), (held.files + held.dirs, limits.inodes_max)) or 0.0
+    return _ratio((account.bytes, limits.bytes), (account.files + account.dirs, limits.inodes_max)) or 0.0
 
 
-def _any_ratio(held: KeptAccount) -> float | None:
+def _any_ratio(account: KeptAccount) -> float | None:
     """The share of its limits that an account uses. A soft limit counts only if there is no hard one."""
-    if (limits := held.limits) is None:
+    if (limits := account.limits) is None:
         return None
-    inodes = (held.files + held.dirs, limits.inodes_max or limits.soft_inodes)
-    return _ratio((held.bytes, limits.bytes or limits.soft_bytes), inodes)
+    inodes = (account.files + account.dirs, limits.inodes_max or limits.soft_inodes)
+    return _ratio((account.bytes, limits.bytes or limits.soft_bytes), inodes)
 
 
 def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.OwnedAccount) -> bool:
@@ -93,20 +96,20 @@ def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.OwnedA
     if account.kind != QUOTA_DIRECTORY or (_any_ratio(account.held) or 0.0) < NEARLY_FULL:
         return False
     try:
-        *_, (top, held) = islice(quotas.above(txn, account.number), _LEVELS_MAX)
+        *_, (top, top_account) = islice(quotas.above(txn, account.number), _LEVELS_MAX)
     except CorruptState:
         return True  # deleted since its page was read
-    return not held.parent and top != volume.root
+    return not top_account.parent and top != volume.root
 
 
 def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_accounts.OwnedAccount]) -> None:
-    for kind, number, held in accounts:
-        if (ratio := _any_ratio(held)) is not None and (kind not in fullest or ratio > fullest[kind].ratio):
+    for kind, number, account in accounts:
+        if (ratio := _any_ratio(account)) is not None and (kind not in fullest or ratio > fullest[kind].ratio):
             fullest[kind] = Fullest(ratio, kind, number)
 
 
 class LimitSurvey:
-    """The survey of one leadership, which runs `run` as a task."""
+    """Surveys the limits during one leadership. Start `run` as a task."""
 
     def __init__(self, txn: ReadTxn, time: NodeTime, reservations: Reservations) -> None:
         self._txn = txn
@@ -114,60 +117,62 @@ class LimitSurvey:
         self._reservations = reservations
         self._exceeded: dict[tuple[int, int, int], bytes] = {}  # volume, kind, number -> path
         self._fullest: dict[int, Sequence[Fullest]] = {}  # by volume
-        self.nearly_full: Sequence[NearlyFull] = ()  # at most TOLD_MAX, the fullest first
+        self.nearly_full: Sequence[NearlyFull] = ()  # at most REPORTED_MAX, the fullest first
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
             await self.look()
-            await asyncio.sleep(max(INTERVAL_S, REST * (loop.time() - began_s)))
+            await asyncio.sleep(max(INTERVAL_S, PAUSE_FACTOR * (loop.time() - began_s)))
 
     async def look(self) -> None:
         """Survey all accounts."""
-        found: dict[tuple[int, int, int], bytes] = {}
+        exceeded: dict[tuple[int, int, int], bytes] = {}
         fullest: dict[int, Sequence[Fullest]] = {}
         nearly_full: list[NearlyFull] = []
         async for volume in paced(list(reads.volumes(self._txn))):
             if volume.destroyed:
                 continue
             try:
-                fullest[volume.id] = await self._look_at(volume, found, nearly_full)
+                fullest[volume.id] = await self._survey_volume(volume, exceeded, nearly_full)
             except CorruptState as damage:
                 _log.error("the limits of a damaged volume cannot be surveyed", volume=volume.name, damage=str(damage))
-        self._exceeded, self._fullest, self.nearly_full = found, fullest, sorted(nearly_full, reverse=True)
+        self._exceeded, self._fullest, self.nearly_full = exceeded, fullest, sorted(nearly_full, reverse=True)
 
-    async def _look_at(
-        self, volume: Volume, found: dict[tuple[int, int, int], bytes], nearly_full: list[NearlyFull]
+    async def _survey_volume(
+        self, volume: Volume, exceeded: dict[tuple[int, int, int], bytes], nearly_full: list[NearlyFull]
     ) -> list[Fullest]:
         """Survey one volume, and log the accounts that are newly above a soft limit. `nearly_full` is a heap."""
         fullest: dict[int, Fullest] = {}
         changes = self._reservations.changes
         limited = limits_bytes = limits_owners = False
         async for page in quota_accounts.limited(self._txn, volume, everybody=True):
-            limits = [one.held.limits for one in page if one.held.limits is not None]
-            present = [one async for one in paced(page) if not _is_false_alarm(self._txn, volume, one)]
-            _note_fullest(fullest, present)
-            for kind, number, held in present:
-                if kind == QUOTA_DIRECTORY and (ratio := hard_ratio(held)) >= NEARLY_FULL:
-                    push = heapq.heappush if len(nearly_full) < TOLD_MAX else heapq.heappushpop
+            limits = [account.held.limits for account in page if account.held.limits is not None]
+            live_accounts = [account async for account in paced(page) if not _is_false_alarm(self._txn, volume, account)]
+            _note_fullest(fullest, live_accounts)
+            for kind, number, usage in live_accounts:
+                if kind == QUOTA_DIRECTORY and (ratio := hard_ratio(usage)) >= NEARLY_FULL:
+                    push = heapq.heappush if len(nearly_full) < REPORTED_MAX else heapq.heappushpop
                     push(nearly_full, NearlyFull(ratio, volume.id, number))
             limited = limited or bool(limits)
-            limits_bytes = limits_bytes or any(one.bytes or one.soft_bytes for one in limits)
-            limits_owners = limits_owners or any(one.held.limits is not None and one.kind != QUOTA_DIRECTORY for one in page)
-            above = [one for one in page if one.held.since_ns]
-            for told in await quota_accounts.with_paths(self._txn, volume, above, self._time.steady_ns()):
-                key = (volume.id, told.kind, told.number)
-                if len(found) < TOLD_MAX:
-                    found[key] = text_names.read(told, "path")
+            limits_bytes = limits_bytes or any(limit.bytes or limit.soft_bytes for limit in limits)
+            limits_owners = limits_owners or any(
+                account.held.limits is not None and account.kind != QUOTA_DIRECTORY for account in page
+            )
+            over_soft_limit = [account for account in page if account.held.since_ns]
+            for quota in await quota_accounts.with_paths(self._txn, volume, over_soft_limit, self._time.steady_ns()):
+                key = (volume.id, quota.kind, quota.number)
+                if len(exceeded) < REPORTED_MAX:
+                    exceeded[key] = text_names.read(quota, "path")
                 if key not in self._exceeded:
                     _log.warning(
                         "a soft limit is exceeded",
                         volume=volume.name,
-                        kind=told.kind,
-                        number=told.number,
-                        path=text_names.read(told, "path").decode("utf-8", "backslashreplace"),
-                        grace_left_s=told.grace_left_s,
+                        kind=quota.kind,
+                        number=quota.number,
+                        path=text_names.read(quota, "path").decode("utf-8", "backslashreplace"),
+                        grace_left_s=quota.grace_left_s,
                     )
         if changes == self._reservations.changes:
             if not limits_bytes:
@@ -184,13 +189,13 @@ class LimitSurvey:
 
     def exceeded(self) -> list[admin_pb2.Quota]:
         """The accounts that the survey found above a soft limit and that still are."""
-        told = []
+        quotas = []
         for (volume_id, kind, number), path in self._exceeded.items():
             try:
                 volume = reads.volume(self._txn, volume_id)
-                one = quota_accounts.account(self._txn, volume, kind, number)
+                account = quota_accounts.account(self._txn, volume, kind, number)
             except (FsError, AdminError, CorruptState):
-                continue  # gone since, or damaged
-            if one.held.since_ns:
-                told.append(quota_accounts.described(self._txn, volume, one, self._time.steady_ns(), path))
-        return told
+                continue  # removed since the survey, or damaged
+            if account.held.since_ns:
+                quotas.append(quota_accounts.described(self._txn, volume, account, self._time.steady_ns(), path))
+        return quotas

@@ -44,12 +44,12 @@ class Orphans:
         self._share = share
         self._txn = txn
         self._writes = writes
-        self._held = open_files.held
+        self._is_open = open_files.held
         open_files.on_free = self.freed
-        self._arrived: set[int] = set()  # volumes that a move has brought, and whose open files are not known yet
+        self._arrived: set[int] = set()  # volumes that have moved here, and whose open files are not known yet
         self._orphans: set[int] = set()
-        self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became so
-        self._reaping: set[int] = set()  # in a proposed Reap, and not known to be gone
+        self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became reapable
+        self._reaping: set[int] = set()  # orphans in a proposed Reap that may not be fully removed yet
         self._grace = True
         self._grace_ended = News()
         self._wake = asyncio.Event()
@@ -64,7 +64,7 @@ class Orphans:
         self._grace = True
 
     def begin_grace(self, volume: int) -> None:
-        """Remove nothing from a volume that has arrived, until `end_grace`."""
+        """Suspend removals in a volume that has just moved here, until `end_grace`."""
         self._arrived.add(volume)
 
     async def await_open_files(self, volume: int) -> None:
@@ -72,7 +72,7 @@ class Orphans:
         await self._grace_ended.until(lambda: not self._grace and volume not in self._arrived)
 
     def may_remove(self, volume: int) -> bool:
-        """Whether a move still lets this leader know the volume's open files."""
+        """Whether inodes of the volume may be removed. During and just after a move, its open files are unknown."""
         return volume not in self._arrived and not moves.is_frozen(self._txn, volume)
 
     def end_grace(self) -> None:
@@ -93,7 +93,7 @@ class Orphans:
 
     def _on_named(self, _: Item, result: Result) -> None:
         """Update the set with the inodes that lost their last name, or got one again."""
-        if result.again:  # its inodes are out of date
+        if result.again:  # the stored result of a repeated operation, whose inodes are outdated
             return
         for inode in (result.inode, result.other, *[survivor for survivor, _ in result.survivors]):
             if inode is None:
@@ -106,8 +106,8 @@ class Orphans:
                 self._ready.pop(inode.ino, None)
 
     def freed(self, ino: int) -> None:
-        """Reap the inode if it is an orphan, because no session has it open now."""
-        if ino in self._orphans and not self._grace and not self._held(ino):
+        """Queue the inode for reaping if it is an orphan that no session has open."""
+        if ino in self._orphans and not self._grace and not self._is_open(ino):
             self._ready[ino] = None
             self._wake.set()
 
@@ -133,17 +133,21 @@ class Orphans:
             for ino in list(islice(self._ready, BATCH)):
                 del self._ready[ino]
                 volume = self._orphan_of(ino)
-                if not volume:  # already removed, as directories are
+                if not volume:  # already removed (directories always are), or cannot be reaped now
                     self._orphans.discard(ino)
                     self._reaping.discard(ino)
-                elif not self._held(ino):  # otherwise it was opened again; `freed` brings it back
+                elif not self._is_open(ino):  # otherwise it was reopened, and `freed` will queue it again
                     batch.setdefault(volume, []).append(ino)
-                    self._reaping.add(ino)  # now: an open that is answered before the Reap is proposed would lose its file
+                    # Mark it now. Otherwise an open that is answered before the Reap is proposed would lose its file.
+                    self._reaping.add(ino)
         return batch
 
     def _orphan_of(self, ino: int) -> int:
-        """The volume of an orphaned inode. Returns 0 if the inode has a name, is gone, or cannot be reaped before a repair;
-        another leadership begins after the repair. Also 0 while a move prevents it; `end_grace` loads the orphans again."""
+        """Return the volume of an orphan that may be reaped, or else 0.
+
+        The result is 0 if the inode has a name or no longer exists. It is also 0 if reaping must wait for a repair or a move.
+        The orphans are then loaded again: by the new leadership after a repair, and by `end_grace` after a move.
+        """
         store = self._txn
         try:
             inode = reads.getattr(store, ino)
@@ -153,7 +157,8 @@ class Orphans:
         return volumes.CLUSTER if must_stay else inode.volume
 
     async def _reap(self, batch: list[int]) -> bool:
-        reap, can_wait = ops.Reap(tuple(map(Ino, batch)), CHUNKS_PER_REAP), not (self._ready or self._share.is_contended)
+        reap = ops.Reap(tuple(map(Ino, batch)), CHUNKS_PER_REAP)
+        can_wait = not (self._ready or self._share.is_contended)
         try:
             result = await self._writes.call(reap, overtakes=True, can_wait=can_wait)
             if result.errno:
@@ -163,7 +168,8 @@ class Orphans:
             self._ready.update(dict.fromkeys(batch))
             return False
         for ino in batch:
-            if result.count < len(batch) and self._orphan_of(ino):  # a partly removed inode must not be opened
+            # A partly removed inode stays in `_reaping`, because it must not be opened.
+            if result.count < len(batch) and self._orphan_of(ino):
                 self._ready[ino] = None
             else:
                 self._orphans.discard(ino)

@@ -1,7 +1,7 @@
 """Finds the volumes that store several times their live data, and the directory that the old data came from.
 
-Counters tell how much the trash and the snapshots keep. Only if that is much does the survey read a sample of both, whose size
-is bounded. The sample also corrects the snapshots' counters, in which a chunk counts in full even if only one byte has changed.
+Counters show how much the trash and the snapshots keep. Only if that is a lot does the survey read a bounded sample of both.
+The sample also corrects the snapshots' counters, in which a chunk counts in full even if only one byte has changed.
 """
 
 from __future__ import annotations
@@ -33,19 +33,21 @@ from keelfs.protos.admin_pb2 import Overhead
 _log = get_logger(__name__)
 
 INTERVAL_S: Final = 10.0
-_REST: Final = 200  # the pause, as a multiple of the last survey's duration
+_PAUSE_FACTOR: Final = 200  # the pause, as a multiple of the last survey's duration
 #: A volume is reported if it stores this many times its live data, and has at least OLD_BYTES_MIN of old data.
 RATIO: Final = 3
 OLD_BYTES_MIN: Final = 16 << 20
-#: The records in the sample of a trash, and in that of a volume's snapshots. One hour or snapshot may take a quarter.
+#: How many records are sampled from a volume's trash, and how many from its snapshots. At most a quarter come from one hour or
+#: one snapshot.
 SAMPLE_MAX: Final = 8000
-#: A sample with a smaller share of the bytes than one in so many has missed the large files, and must not blame a directory.
+#: The largest factor by which a directory's sampled bytes are scaled up. A sample that needs more has missed the large files,
+#: and must not blame a directory.
 _SCALE_MAX: Final = 1000
 _LEVELS_MAX: Final = 32
 
 
 class _Record(NamedTuple):
-    """An entry of the trash, or a saved extent. `counted`: its bytes in the counters. `stored`: what it adds to the store."""
+    """A trash entry or a saved extent. `counted` is its size in the counters, and `stored` the bytes it adds to the store."""
 
     directory: int = 0
     counted: int = 0
@@ -53,7 +55,7 @@ class _Record(NamedTuple):
 
 
 class OverheadSurvey:
-    """The survey of one leadership. `overheads`: its last result, the largest first."""
+    """Surveys the old data of all volumes during one leadership. `overheads` is the last result, the largest first."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
@@ -64,7 +66,7 @@ class OverheadSurvey:
         while True:
             began_s = loop.time()
             await self.look()
-            await asyncio.sleep(max(INTERVAL_S, _REST * (loop.time() - began_s)))
+            await asyncio.sleep(max(INTERVAL_S, _PAUSE_FACTOR * (loop.time() - began_s)))
 
     async def look(self) -> None:
         """Survey all volumes."""
@@ -73,13 +75,13 @@ class OverheadSurvey:
             try:
                 if volume.is_live and (overhead := await _VolumeSurvey(self._txn, volume).estimate()) is not None:
                     overheads.append(overhead)
-            except DETERMINISTIC as damage:  # it would stop every leader in turn
+            except DETERMINISTIC as damage:  # if this were fatal, it would stop every leader in turn
                 _log.warning("cannot estimate a volume's old data; run `keelfs fsck`", volume=volume.name, damage=repr(damage))
         self.overheads = sorted(overheads, key=lambda overhead: -overhead.trash_bytes - overhead.snapshot_bytes)
 
 
 class _VolumeSurvey:
-    """One look at one volume, which may change meanwhile."""
+    """A single survey of one volume, which may change while it runs."""
 
     def __init__(self, txn: ReadTxn, volume: Volume) -> None:
         self._txn = txn
@@ -123,12 +125,13 @@ class _VolumeSurvey:
         """Yield the inode and the size of each hour of the trash."""
         if (top := trash.of_volume(self._txn, self._volume.id)) is not None:
             async for _, entry in paced(islice(self._scan(keys.listings(top.ino)), SAMPLE_MAX)):
-                if (held := account(self._txn, hour := codec.entry_ino(entry))) is not None:
-                    yield hour, held.bytes
+                hour = codec.entry_ino(entry)
+                if (usage := account(self._txn, hour)) is not None:
+                    yield hour, usage.bytes
 
     def _trash_entries(self, hour: int) -> Iterator[_Record]:
         for _, owner in self._scan(keys.listings(hour)):
-            yield _Record()  # an empty directory is work too
+            yield _Record()  # so that empty directories count against the sample size too
             for _, entry in self._scan(keys.listings(codec.entry_ino(owner))):
                 ino, _, label = codec.decode_listing(entry)
                 size = removal.weight.bytes if (removal := budgets.find(self._txn, ino)) else 0
@@ -137,16 +140,16 @@ class _VolumeSurvey:
     def _saved_extents(self, snapshot: int) -> Iterator[_Record]:
         txn = self._txn
         yield _Record()
-        for noted, _ in self._scan(keys.changed(snapshot, keys.CHUNK)):
-            key = noted.removeprefix(keys.changes(snapshot))
+        for change_key, _ in self._scan(keys.changed(snapshot, keys.CHUNK)):
+            key = change_key.removeprefix(keys.changes(snapshot))
             saved = history.version_for(txn, key, snapshot)
             if saved is None or saved[1].volume != self._volume.id or not saved[1].value:
                 yield _Record()
                 continue
             directory = self._saved_parent(keys.number_at(key), snapshot)
-            live = {held.slice for held in extents.slices(txn.get(key) or extents.EMPTY)}
+            live = {stored.slice for stored in extents.slices(txn.get(key) or extents.EMPTY)}
             with_data = [extent for extent in extents.decode(saved[1].value) if extent.slice != ZEROS]
-            # What is still live is one record, or a few logs with thousands of extents would fill the sample.
+            # Combine the live extents into one record, or a few log files with thousands of extents would fill the sample.
             yield _Record(directory, sum(extent.length for extent in with_data if extent.slice in live))
             for extent in with_data:
                 if extent.slice not in live:
@@ -160,7 +163,7 @@ class _VolumeSurvey:
         return codec.inode_parent(saved[1].value) if saved and saved[1].value else 0
 
     async def _name_directory(self, overhead: Overhead) -> None:
-        """Add the deepest live directory from which a third of the old data came."""
+        """Add the deepest live directory from which at least a third of the old data came."""
         below: Counter[tuple[int, int]] = Counter()  # by depth and directory
         async for ino, size in paced(self._old_bytes.items()):
             below.update(dict.fromkeys(enumerate(self._live_ancestors(ino)), size))

@@ -1,4 +1,4 @@
-"""Charges the remaining directories of files that have names in very many, after a change of their size (core/ops/recharge.py).
+"""Charges a file's new size to its remaining directories, if it has hard links in very many (core/ops/recharge.py).
 
 The backlogs are in the state, so a new leader continues them. The files take turns, one step each.
 """
@@ -25,7 +25,7 @@ from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-#: After a round through all files in which no step succeeded.
+#: The pause after a round through all files in which no step succeeded.
 IDLE_S: Final = 1.0
 
 
@@ -36,10 +36,10 @@ async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: Backgroun
         while (pair := next(txn.scan(keys.BACKLOG, key), None)) is not None:
             key, value = pair
             try:
-                if _is_here(txn, key) and await _step(
-                    txn, writes, leases, share, Ino(keys.number_at(key)), codec.decode_backlog(value)[0]
-                ):
-                    pause_s = 0.0
+                if _is_here(txn, key):
+                    ino, after = Ino(keys.number_at(key)), codec.decode_backlog(value)[0]
+                    if await _step(txn, writes, leases, share, ino, after):
+                        pause_s = 0.0
             except (CorruptState, ReplicationError) as error:
                 _log.warning("charging the directories of a file is delayed", reason=str(error))
             await asyncio.sleep(0)
@@ -47,7 +47,7 @@ async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: Backgroun
 
 
 def _is_here(txn: ReadTxn, key: bytes) -> bool:
-    """Whether a file belongs to no moving volume. If its inode is missing without a move, the step reports the damage."""
+    """Whether the file's volume is not being moved. If the inode is missing outside a move, `_step` reports the damage."""
     volume = volumes.of_key(txn, key)
     return not (moves.is_frozen(txn, volume) if volume else moves.incomplete(txn))
 

@@ -1,7 +1,8 @@
-"""Decides which snapshots a schedule creates and deletes. It reads only its arguments, so a new leader decides alike.
+"""Decides which snapshots a schedule creates and deletes. The functions are pure, so a new leader decides the same way.
 
-The time of day names a snapshot, and says when a period begins. Retention counts snapshots in the order of their numbers, and
-the steady time keeps them apart. So a wrong clock can at most halve the time that they cover, and cannot stop the schedule.
+The time of day determines a snapshot's name and the start of a period. Retention counts snapshots in the order of their
+numbers, and the steady time enforces a minimum interval between them. So a wrong clock can at most halve the time that they
+cover, and cannot stop the schedule.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ GRACE_NS: Final = 7 * 24 * _HOUR_NS
 
 
 class Period(NamedTuple):
-    """A period of schedules. `pattern`: for strftime. `start_ns`: when one such period began, since 1970."""
+    """A schedule's period. `pattern` is a strftime format, and `start_ns` is the start of any one period, since the epoch."""
 
     length_ns: int
     pattern: str
@@ -35,42 +36,48 @@ PERIODS: Final = {
 
 
 class SchedulePlan(NamedTuple):
-    """What a schedule must do. `create`: a name for each period that is due. `delete`: numbers of snapshots."""
+    """What a schedule must do. `create` maps each due period to a snapshot name, and `delete` lists snapshot numbers."""
 
     create: dict[str, bytes]
     delete: list[int]
 
 
 def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], wall_ns: int, steady_ns: int) -> SchedulePlan:
-    """Plan which snapshots to create and delete. `keep`: how many of each period; a period with none is left alone. `existing`:
-    all snapshots of the directory, the oldest first.
+    """Plan which snapshots to create and delete.
 
-    A snapshot is deleted only when its successors exist, so a schedule that cannot create loses nothing."""
-    result, taken = SchedulePlan({}, []), {one.name for one in existing}
+    `keep` is the number of snapshots to keep for each period; a period with 0 is left alone. `existing` lists all snapshots of
+    the directory, oldest first. A snapshot is deleted only once its successors exist, so a schedule that fails to create
+    snapshots loses none.
+    """
+    result, used_names = SchedulePlan({}, []), {snapshot.name for snapshot in existing}
     for period, (length_ns, _, _) in PERIODS.items():
-        if not (kept := keep.get(period, 0)):
+        if not (keep_count := keep.get(period, 0)):
             continue
-        own = [one for one in existing if one.period == period]
-        result.delete.extend(one.number for one in own[:-kept] if not one.holds)
+        in_period = [snapshot for snapshot in existing if snapshot.period == period]
+        result.delete.extend(snapshot.number for snapshot in in_period[:-keep_count] if not snapshot.holds)
         name = _name(period, wall_ns)
-        if own:
-            is_new, age_ns = name != _name(period, own[-1].created_ns), steady_ns - own[-1].steady_ns
+        if in_period:
+            is_new = name != _name(period, in_period[-1].created_ns)
+            age_ns = steady_ns - in_period[-1].steady_ns
             # The second limit is for a clock that stands still, or is set back again and again.
             if age_ns < (length_ns // 2 if is_new else 2 * length_ns):
                 continue
         names = chain([name], (b"%s.%d" % (name, number) for number in count(2)))
-        result.create[period] = next(one for one in names if one not in taken)
+        result.create[period] = next(candidate for candidate in names if candidate not in used_names)
     return result
 
 
-def has_expired(one: Snapshot, kept: int, steady_ns: int) -> bool:
-    """Whether a snapshot that no newer one replaces is older than its `kept` periods plus GRACE_NS. This applies to undo
-    snapshots (`kept` 0), and to those of a schedule whose directory is gone."""
-    return steady_ns - one.steady_ns > GRACE_NS + (kept and kept * PERIODS[one.period].length_ns)
+def has_expired(snapshot: Snapshot, keep_count: int, steady_ns: int) -> bool:
+    """Whether a snapshot is older than `keep_count` periods plus GRACE_NS.
+
+    This expires snapshots that will never be replaced by newer ones: undo snapshots (`keep_count` 0), and those of a schedule
+    whose directory was removed.
+    """
+    return steady_ns - snapshot.steady_ns > GRACE_NS + (keep_count and keep_count * PERIODS[snapshot.period].length_ns)
 
 
 def _name(period: str, wall_ns: int) -> bytes:
-    """The period's name, and when it began in UTC."""
+    """Return a snapshot's name, which consists of the period and its start in UTC."""
     length_ns, pattern, start_ns = PERIODS[period]
     began = time.gmtime((wall_ns - (wall_ns - start_ns) % length_ns) // _SECOND_NS)
     return f"{period}-{time.strftime(pattern, began)}".encode()

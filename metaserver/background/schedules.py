@@ -1,7 +1,8 @@
 """Creates and deletes the snapshots of schedules, as schedule_rule.py decides.
 
-The state has all that this needs, so a new leader continues. The schedules take turns, with a pause after each and after each
-operation. So many of them spread over minutes. At most TURNS_MAX schedules of one identity run in a round, the rest later.
+Everything that this needs is in the state, so a new leader can continue. Schedules run one at a time, with a pause after each
+schedule and each operation, which spreads a large number of them over minutes. At most TURNS_MAX schedules of one identity run
+in a round, and the rest in later rounds.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import Ino, Volume
-from keelfs.core.ops.snapshot import leads_to, mounted_by
+from keelfs.core.ops.snapshot import mounted_by, resolve_path
 from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog, schedule
 from keelfs.core.snapshots.catalog import Scope, Snapshot
@@ -36,7 +37,7 @@ from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-#: Between two rounds through all schedules.
+#: The pause between two rounds through all schedules.
 INTERVAL_S: Final = 60.0
 PAUSE_S: Final = 0.01
 TURNS_MAX: Final = 6000
@@ -45,7 +46,7 @@ RETRY_NS: Final = 600 * 10**9
 
 
 class Overdue(NamedTuple):
-    """A schedule whose last turn has failed. The times are steady ones."""
+    """A schedule whose last run has failed. Both times are in steady time."""
 
     since_ns: int
     retry_ns: int
@@ -53,13 +54,13 @@ class Overdue(NamedTuple):
 
 
 def _creator(value: bytes) -> int:
-    with contextlib.suppress(CorruptState):  # the schedule's turn reports it
+    with contextlib.suppress(CorruptState):  # the damage is reported when the schedule runs
         return schedule.creator(value)
     return 0
 
 
 class Schedules:
-    """Each round replaces `overdue`, which is by volume, and then by directory."""
+    """Runs the snapshot schedules. `overdue` has the failing ones, by volume and directory, as of the last round."""
 
     def __init__(self, txn: ReadTxn, writes: Writes, leases: LeaseTable, time: NodeTime) -> None:
         self._txn = txn
@@ -76,30 +77,32 @@ class Schedules:
             await self.round()
 
     async def round(self) -> None:
-        """Give the schedules their turns, and delete expired undo snapshots. Logs one warning for each volume with failures."""
+        """Run one round of the schedules, and delete expired undo snapshots. Log one warning per volume with failures."""
         overdue, failed = dict[int, dict[int, Overdue]](), dict[int, Ino]()
         totals = Counter([_creator(value) async for _, value in paced(Paged(self._txn).scan(keys.SCHEDULE))])
-        seen, self._rounds = Counter[int](), self._rounds + 1
+        positions = Counter[int]()
+        self._rounds += 1
         async for key, value in paced(Paged(self._txn).scan(keys.SCHEDULE)):
             volume, ino = keys.short_at(key, 1), Ino(keys.number_at(key, 5))
             last, now_ns = self.overdue.get(volume, {}).get(ino), self._writes.now_ns
-            seen[creator := _creator(value)] += 1
-            is_skipped = (seen[creator] + self._rounds) % math.ceil((totals[creator] or 1) / TURNS_MAX)
+            creator = _creator(value)
+            positions[creator] += 1
+            is_skipped = (positions[creator] + self._rounds) % math.ceil((totals[creator] or 1) / TURNS_MAX)
             if is_skipped or (last is not None and now_ns < last.retry_ns):
                 if last is not None:
                     overdue.setdefault(volume, {})[ino] = last
                 continue
             try:
                 if self._is_writable(volume):
-                    await self._turn(reads.volume(self._txn, volume), ino)
+                    await self._run_schedule(reads.volume(self._txn, volume), ino)
             except (FsError, CorruptState, ReplicationError) as error:
                 overdue.setdefault(volume, {})[ino] = Overdue(last.since_ns if last else now_ns, now_ns + RETRY_NS, str(error))
                 failed.setdefault(volume, ino)
             await asyncio.sleep(PAUSE_S)
         self.overdue = overdue
         for volume, ino in failed.items():
-            count, why = len(overdue[volume]), overdue[volume][ino].why
-            _log.warning("snapshot schedules failed; retrying later", volume=volume, count=count, ino=ino, reason=why)
+            count, reason = len(overdue[volume]), overdue[volume][ino].why
+            _log.warning("snapshot schedules failed; retrying later", volume=volume, count=count, ino=ino, reason=reason)
         await self._expire_undo_snapshots()
 
     async def _expire_undo_snapshots(self) -> None:
@@ -110,10 +113,10 @@ class Schedules:
             ):
                 continue
             try:
-                one = catalog.by_number(self._txn, volume, codec.decode_counter(value))
-                is_expired = one and one.period == schedule.UNDO and has_expired(one, 0, self._writes.now_ns)
-                if one and is_expired and self._is_writable(volume):
-                    await self._delete(volume, one.number)
+                snapshot = catalog.by_number(self._txn, volume, codec.decode_counter(value))
+                is_expired = snapshot and snapshot.period == schedule.UNDO and has_expired(snapshot, 0, self._writes.now_ns)
+                if snapshot and is_expired and self._is_writable(volume):
+                    await self._delete(volume, snapshot.number)
             except (FsError, CorruptState, ReplicationError) as error:
                 _log.warning("an undo snapshot could not be deleted; retrying later", volume=volume, reason=str(error))
 
@@ -129,10 +132,13 @@ class Schedules:
             return False
         return reads.volume(txn, volume).is_live and quarantine.find(txn, volume) is None
 
-    async def _turn(self, volume: Volume, ino: Ino) -> None:
+    async def _run_schedule(self, volume: Volume, ino: Ino) -> None:
         txn = self._txn
-        keep, numbers = schedule.of_directory(txn, volume.id, ino), sorted(catalog.numbers(txn, volume.id, ino, Scope.USER))
-        existing = [one async for number in paced(numbers) if (one := catalog.by_number(txn, volume.id, number)) is not None]
+        keep = schedule.of_directory(txn, volume.id, ino)
+        numbers = sorted(catalog.numbers(txn, volume.id, ino, Scope.USER))
+        existing = [
+            snapshot async for number in paced(numbers) if (snapshot := catalog.by_number(txn, volume.id, number)) is not None
+        ]
         if footprint.find(txn, ino) is None:
             await self._expire_all(volume.id, ino, keep._asdict(), existing)
             return
@@ -151,16 +157,19 @@ class Schedules:
             await asyncio.sleep(PAUSE_S)
 
     async def _expire_all(self, volume: int, ino: Ino, keep: dict[str, int], existing: list[Snapshot]) -> None:
-        """Delete the snapshots of a directory that is gone as they expire, and then its schedule."""
-        own = [one for one in existing if keep.get(one.period)]
-        for one in own:
-            if has_expired(one, keep[one.period], self._writes.now_ns):
-                await self._delete(volume, one.number)
-        if not own:
+        """Delete the snapshots of a removed directory as they expire, and then its schedule."""
+        scheduled = [snapshot for snapshot in existing if keep.get(snapshot.period)]
+        for snapshot in scheduled:
+            if has_expired(snapshot, keep[snapshot.period], self._writes.now_ns):
+                await self._delete(volume, snapshot.number)
+        if not scheduled:
             await self._call(ops.ScheduleSnapshots(volume, ino, 0, 0, 0, ops.ROOT))
 
     async def _is_reachable(self, volume: Volume, ino: int) -> bool:
-        """Whether the directory is neither removed nor in the trash. Otherwise new snapshots would replace needed ones."""
+        """Whether the directory is neither removed nor in the trash.
+
+        A removed directory must get no new snapshots, because they would displace the ones that are needed to restore it.
+        """
         async for _ in paced(ancestors.LEVELS):
             inode = footprint.find(self._txn, ino)
             if inode is None or not inode.nlink or inode.flags & TRASH:
@@ -170,8 +179,11 @@ class Schedules:
         return False
 
     async def _path(self, volume: Volume, ino: int, last: bytes) -> bytes:
-        """The directory's path, by which users find its snapshots once it is gone. A search reads all directories above."""
-        if leads_to(self._txn, volume.root, last) == ino:
+        """Return the directory's path, by which users find its snapshots after its removal.
+
+        The previous path `last` is tried first, because a search lists all ancestors.
+        """
+        if resolve_path(self._txn, volume.root, last) == ino:
             return last
         return b"".join([path async for path in paced(inode_paths.search(self._txn, ino, 1)) if path])
 

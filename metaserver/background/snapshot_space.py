@@ -22,12 +22,15 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.writes import Writes
 
 INTERVAL_S: Final = 0.5
-#: One more inode may be saved for so many bytes of free space. It takes about a quarter of them.
+#: During a shortage, snapshots may save one inode per this many free bytes. A saved inode takes about a quarter of that.
 _BYTES_PER_INODE: Final = 4096
 
 
 async def kept(txn: ReadTxn, volume: int = 0) -> Usage:
-    """What the snapshots of a volume keep, also deleted ones, but not those with a damaged record. 0: of all volumes."""
+    """Return the space that the snapshots of `volume` (0 for all volumes) keep.
+
+    This includes deleted snapshots, but not those with a damaged record.
+    """
     total, prefix = budgets.NOTHING, keys.snapshot_space(volume, 0)[:-8] if volume else keys.SNAPSHOT_SPACE
     async for _, value in paced(Paged(txn).scan(prefix)):
         with contextlib.suppress(CorruptState):
@@ -36,13 +39,14 @@ async def kept(txn: ReadTxn, volume: int = 0) -> Usage:
 
 
 async def protect_reserve(txn: ReadTxn, writes: Writes, available_bytes: Callable[[], int]) -> None:
-    """Set `writes.may_save` until cancelled. `available_bytes`: what is left of the reserve."""
+    """Keep `writes.may_save` up to date until cancelled. `available_bytes` returns the unused part of the reserve."""
     allowed: int | None = None
     while True:
         if writes.space_short is None:
             allowed, writes.may_save = None, True
         else:
             saved = (await kept(txn)).inodes
-            allowed = saved + available_bytes() // _BYTES_PER_INODE if allowed is None else allowed
+            if allowed is None:
+                allowed = saved + available_bytes() // _BYTES_PER_INODE
             writes.may_save = saved <= allowed
         await asyncio.sleep(INTERVAL_S)

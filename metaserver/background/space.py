@@ -1,7 +1,7 @@
-"""Checks every second whether the node's disk is short of space, and frees what the node can do without.
+"""Checks every second whether the node's disk is short of space, and frees space by shrinking the ballast and the changelog.
 
-The state's file never shrinks, so its unused pages count as room. Otherwise no deletion could end a shortage. The room must
-then exceed the reserve by a margin, or the server would switch back and forth with every deletion.
+The state's file never shrinks, so its unused pages count as free space. Otherwise no deletion could end a shortage. A shortage
+ends only when the free space exceeds the reserve by a margin, or the server would switch back and forth with every deletion.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ INTERVAL_S: Final = 1.0
 
 
 def free_bytes(directory: Path) -> int:
-    """The bytes that an unprivileged process can still write there."""
+    """Return the bytes that an unprivileged process can still write to the directory's file system."""
     stat = os.statvfs(directory)
     return stat.f_bavail * stat.f_frsize
 
@@ -59,24 +59,24 @@ def _lacking_bytes(resources: ServerResources) -> int:
     """How much space to free, so that neither the state nor the log gets near the reserve. Negative if there is enough."""
     config = resources.config
     for_state = config.reserve_bytes * 3 // 2 - room_bytes(resources)
-    for_log = config.reserve_bytes // 2 - free_bytes(config.data_dir)  # it cannot use the state's unused pages
+    for_log = config.reserve_bytes // 2 - free_bytes(config.data_dir)  # the log cannot use the state's unused pages
     return max(for_state, for_log)
 
 
 async def report_disk(resources: ServerResources) -> None:
-    """Tell the replicator whether the state's disk is slow or full, until cancelled. Runs on every node of a cluster."""
+    """Report to Raft whether the state's disk is slow or full, until cancelled. Runs on every node of a cluster."""
     checkpointer, replicator = resources.pressure, resources.replicator
     while True:
         await asyncio.sleep(INTERVAL_S)
         replicator.record_wait(Wait.CHECKPOINT, checkpointer.wait_s)
         with contextlib.suppress(OSError, StoreError):  # a broken disk stops the node at its next write
-            # The margin covers that of SpaceWatch, and rules out a successor that is about to be full as well.
+            # This margin is wider than that of SpaceWatch. It also rules out a successor whose disk is about to be full.
             is_full = checkpointer.full or room_bytes(resources) < resources.config.reserve_bytes * 9 // 8
             replicator.record_wait(Wait.SPACE, math.inf if is_full else 0.0)
 
 
 class SpaceWatch:
-    """Detects a shortage of space. `reason`: readable; None while there is none."""
+    """Detects a shortage of space. `reason` describes the shortage for users, and is None while there is none."""
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
@@ -85,7 +85,7 @@ class SpaceWatch:
 
     def look(self) -> bool:
         """Check the space. Returns whether `reason` has changed."""
-        reason = self._find()
+        reason = self._shortage()
         if reason is not None and self.reason is None:
             _log.error("space is short: only operations that free space are accepted", reason=reason)
         elif reason is None and self.reason is not None:
@@ -94,12 +94,12 @@ class SpaceWatch:
         return reason != before
 
     def available_bytes(self) -> int:
-        """What is left of the reserve."""
-        return (
-            0 if self._resources.pressure.full_reason else min(free_bytes(self._resources.config.data_dir), self._reserve_bytes)
-        )
+        """Return how many bytes of the reserve are still free."""
+        if self._resources.pressure.full_reason:
+            return 0
+        return min(free_bytes(self._resources.config.data_dir), self._reserve_bytes)
 
-    def _find(self) -> str | None:
+    def _shortage(self) -> str | None:
         if full := self._resources.pressure.full_reason:
             return f"the metadata store is full: {full}"
         free = room_bytes(self._resources)

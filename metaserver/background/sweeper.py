@@ -36,7 +36,7 @@ _log = get_logger(__name__)
 
 #: Inodes per step. A step blocks requests for about 10 ms.
 STEP: Final = 500
-#: The steps of one volume before the others have their turn.
+#: How many steps one volume gets before the other volumes have their turn.
 TURN_STEPS: Final = 200
 #: With more open files than this, they are not checked one by one; every removed file becomes an orphan first.
 HELD_MAX: Final = 5000
@@ -54,7 +54,7 @@ class Sweeper:
         share: BackgroundShare,
         interval_s: float = INTERVAL_S,
     ) -> None:
-        """`interval_s`: how often the trash is checked."""
+        """Create a sweeper that checks the trash every `interval_s` seconds."""
         self._may_remove = orphans.may_remove
         self._txn = txn
         self._writes = writes
@@ -65,7 +65,7 @@ class Sweeper:
         self._wake = asyncio.Event()
         self._volume = 0  # the volume that is being swept
         self._evictions = Evictions(txn)
-        self._victims: tuple[Ino, ...] = ()  # of the step in progress
+        self._victims: tuple[Ino, ...] = ()  # the inodes that the current step evicts
         self.removed = 0
 
     def allow(self) -> None:
@@ -97,7 +97,7 @@ class Sweeper:
             await self._keep_sweeping()
 
     async def _keep_evicting(self) -> None:
-        """Evict from the trash without end, one step for each account in turn."""
+        """Evict from the trash until cancelled, one step for each account in turn."""
         evictions = self._evictions
         while True:
             await evictions.wait(self._interval_s)
@@ -111,7 +111,7 @@ class Sweeper:
                     _log.warning("evicting from the trash is delayed", volume=volume, reason=str(error))
 
     async def _evict(self, account: bytes, volume: int) -> bool:
-        """Evict some entries, if the account has too many. Returns whether to look at it again."""
+        """Evict some entries if the account is over its budget. Returns whether to check it again."""
         txn, open_files = self._txn, self._open_files
         if not self._may_remove(volume) or txn.get(keys.ledger(volume)) is None:
             return False
@@ -119,20 +119,25 @@ class Sweeper:
             return False
         if not reads.volume(txn, volume).is_live or quarantine.find(txn, volume) is not None:
             return False
-        # A file that was just removed is presumed to be open for a moment. As an orphan it would count against the limits.
-        certain = list(takewhile(lambda one: open_files.count_of_inode(one.ino) or not open_files.held(one.ino), victims))
-        if not certain:
+        # A file that was just removed is briefly presumed to be open. Stop at the first such file and retry later: evicting it
+        # now would make it an orphan, which counts against the limits.
+        evictable = list(
+            takewhile(lambda victim: open_files.count_of_inode(victim.ino) or not open_files.held(victim.ino), victims)
+        )
+        if not evictable:
             self._evictions.later(account, volume)
             return False
-        self._victims = tuple([one.ino for one in certain])
-        held = tuple(filter(open_files.held, self._victims))
+        self._victims = tuple([victim.ino for victim in evictable])
+        open_inodes = tuple(filter(open_files.held, self._victims))
         try:
-            result = await self._writes.call(ops.Sweep(volume, STEP, held, _NEVER, victims=self._victims), overtakes=True)
+            result = await self._writes.call(
+                ops.Sweep(volume, STEP, open_inodes, _NEVER, victims=self._victims), overtakes=True
+            )
         finally:
             self._victims = ()
         if result.errno:
             return False
-        self._evictions.evicted(account, certain[result.count - 1])
+        self._evictions.evicted(account, evictable[result.count - 1])
         self.removed += result.count
         if next(tree_removal.of_volume(txn, volume), None) is not None:
             self._wake.set()
@@ -141,8 +146,8 @@ class Sweeper:
     async def _keep_sweeping(self) -> None:
         while True:
             self._wake.clear()
-            waits = self._interval_s
-            async for volume in paced([one.id for one in reads.volumes(self._txn) if one.is_live]):
+            wait_s = self._interval_s
+            async for volume in paced([volume.id for volume in reads.volumes(self._txn) if volume.is_live]):
                 try:
                     if quarantine.find(self._txn, volume) is None:
                         await self._sweep(volume)
@@ -151,10 +156,10 @@ class Sweeper:
                     _log.error("nothing is removed from a damaged volume", volume=volume, damage=str(damage))
                 except ReplicationError as error:
                     _log.warning("removing trees is delayed", reason=str(error))
-                    waits = self._interval_s / 10
+                    wait_s = self._interval_s / 10
                 finally:
                     self._volume = 0
-            await wait_at_most(self._wake, waits)
+            await wait_at_most(self._wake, wait_s)
 
     async def _sweep(self, volume: int) -> None:
         removed = steps = 0
@@ -166,8 +171,10 @@ class Sweeper:
             async with self._share.step(sweep.backlog(self._txn, volume)):
                 if not self._may_remove(volume):
                     break
-                held, since = self._held(), self._txn.index_applied + succession.versions_ahead(self._txn)
-                result = await self._writes.call(ops.Sweep(volume, STEP, held or (), since, held is None), overtakes=True)
+                open_inodes = self._open_inodes()
+                since = self._txn.index_applied + succession.versions_ahead(self._txn)
+                op = ops.Sweep(volume, STEP, open_inodes or (), since, open_inodes is None)
+                result = await self._writes.call(op, overtakes=True)
             if result.errno or not result.count:
                 break  # the volume is being destroyed
             removed += result.count
@@ -184,9 +191,9 @@ class Sweeper:
                     return  # the volume is being destroyed
         self._wake.set()
 
-    def _held(self) -> tuple[Ino, ...] | None:
+    def _open_inodes(self) -> tuple[Ino, ...] | None:
         """The open inodes in trees that are being removed; None if too many files are open to check."""
         if len(self._open_files) > HELD_MAX:
             return None
-        held = tree_removal.among(self._txn, self._volume, self._open_files.inodes())
-        return None if held is None else tuple(map(Ino, held))
+        inodes = tree_removal.among(self._txn, self._volume, self._open_files.inodes())
+        return None if inodes is None else tuple(map(Ino, inodes))

@@ -1,4 +1,4 @@
-"""The snapshots that the service creates to read a tree at one moment, for as long as a clone or a dump takes.
+"""Temporary snapshots, which give a clone or a dump a consistent view of a tree while it runs.
 
 Users neither see them nor pay for them. They count against no limit, and the next snapshot may use the same slot.
 """
@@ -40,24 +40,27 @@ class TaskSnapshots:
 
     @contextlib.asynccontextmanager
     async def of(self, volume: int, directory: int) -> AsyncGenerator[SnapshotView, None]:
-        """A new snapshot of a directory. The next leader deletes it, and so may a repair or the volume's destruction. Leaving
-        the context does not wait for the deletion. Raises FsError, ReplicationError, CorruptState."""
+        """Create a temporary snapshot of a directory, and yield a view of it. Raises FsError, ReplicationError, CorruptState.
+
+        Leaving the context submits its deletion without waiting for it. A new leader, a repair or the volume's destruction can
+        delete the snapshot earlier.
+        """
         name = b"task-" + uuid.uuid4().hex.encode()
         self._in_use.add(name)
         try:
             result = await self._writes.call(ops.CreateSnapshot(Ino(directory), name, ops.ROOT, scope=Scope.TASK))
             require_success(result)
-            if (one := catalog.by_number(self._txn, volume, result.first)) is None:
+            if (snapshot := catalog.by_number(self._txn, volume, result.first)) is None:
                 raise FsError(errno.ENOENT, "the volume is being destroyed")
             try:
-                yield SnapshotView(self._txn, one)
+                yield SnapshotView(self._txn, snapshot)
             finally:
-                self._writes.submit(ops.Item(0, 0, 0, _deletion(one)), None, lambda _: None, volume)
+                self._writes.submit(ops.Item(0, 0, 0, _deletion(snapshot)), None, lambda _: None, volume)
         finally:
             self._in_use.remove(name)
 
     async def run(self) -> None:
-        """Delete what earlier leaders and failed operations have left, until cancelled."""
+        """Periodically delete the snapshots that earlier leaders and failed operations have left behind, until cancelled."""
         while True:
             await self.delete_unused()
             await asyncio.sleep(_INTERVAL_S)
@@ -65,12 +68,16 @@ class TaskSnapshots:
     async def delete_unused(self) -> None:
         async for _, value in paced(Paged(self._txn).scan(keys.SNAPSHOT)):
             with contextlib.suppress(CorruptState, ReplicationError):  # the next round tries again
-                one = catalog.decode(value)
-                if moves.is_frozen(self._txn, one.volume):
+                snapshot = catalog.decode(value)
+                if moves.is_frozen(self._txn, snapshot.volume):
                     continue
-                if one.scope is Scope.TASK and one.name not in self._in_use and not catalog.is_deleted(self._txn, one):
-                    await self._writes.call(_deletion(one))
+                if (
+                    snapshot.scope is Scope.TASK
+                    and snapshot.name not in self._in_use
+                    and not catalog.is_deleted(self._txn, snapshot)
+                ):
+                    await self._writes.call(_deletion(snapshot))
 
 
-def _deletion(one: Snapshot) -> ops.DeleteSnapshot:
-    return ops.DeleteSnapshot(one.volume, one.number, ops.ROOT)
+def _deletion(snapshot: Snapshot) -> ops.DeleteSnapshot:
+    return ops.DeleteSnapshot(snapshot.volume, snapshot.number, ops.ROOT)

@@ -24,28 +24,31 @@ _LEVELS_STEP: Final = 1000
 
 
 async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, volume: int, top: int) -> None:
-    """Free the quotas of those who own the contents of a tree that has moved to the trash: each inode of a user or group with
-    limits becomes an entry of its own, deepest first. What is left after a change of leader stays charged to its owner."""
+    """Release the user and group quota that a tree in the trash still uses.
+
+    Each inode whose user or group has limits becomes a trash entry of its own, deepest first. If the leader changes meanwhile,
+    the remaining inodes stay charged to their owners.
+    """
     levels: list[tuple[int, int, ops.RemoveTree | None]] = [(top, 0, None)]  # directory, cookie, its own removal
     steps: list[ops.RemoveTree] = []
     while levels and (inode := find(txn, top)) is not None and inode.flags & TRASHED:
-        directory, after, own = levels.pop()
+        directory, after, own_removal = levels.pop()
         entries, after = listing_page(txn, directory, after, _SPLIT_PAGE) if after >= 0 else ([], -1)
         if entries:
-            levels.append((directory, after, own))
-        elif own is not None:
-            steps.append(own)
-        for one in entries:
-            assert one.inode is not None
-            owners = ((keys.USER, one.inode.uid), (keys.GROUP, one.inode.gid))
+            levels.append((directory, after, own_removal))
+        elif own_removal is not None:
+            steps.append(own_removal)
+        for entry in entries:
+            assert entry.inode is not None
+            owners = ((keys.USER, entry.inode.uid), (keys.GROUP, entry.inode.gid))
             is_limited = any(quotas.of_owner(txn, volume, *owner).limits is not None for owner in owners)
-            step = ops.RemoveTree(Ino(directory), one.name, False, ops.ROOT, split=True) if is_limited else None
-            if one.inode.is_dir:
-                levels.append((one.inode.ino, 0, step))
+            step = ops.RemoveTree(Ino(directory), entry.name, False, ops.ROOT, split=True) if is_limited else None
+            if entry.inode.is_dir:
+                levels.append((entry.inode.ino, 0, step))
             elif step is not None:
                 steps.append(step)
         while steps and (len(steps) >= _SPLIT_PAGE or not levels):
-            count = moves_per_entry(txn, [one.parent for one in steps])
+            count = moves_per_entry(txn, [removal.parent for removal in steps])
             async with share.step(BACKLOG_FULL):  # the owners may be waiting for their quotas
                 await asyncio.gather(*[writes.call(step, overtakes=True) for step in steps[:count]])
             del steps[:count]
@@ -53,7 +56,10 @@ async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, volu
 
 
 def moves_per_entry(txn: ReadTxn, directories: Sequence[int]) -> int:
-    """How many of the first moves from or to these directories may share an entry. Each changes the accounts above it."""
+    """Return how many of the first moves from or to `directories` fit into one log entry.
+
+    A move updates the accounts of all ancestors, so deep directories allow fewer.
+    """
     levels = 0
     for count, ino in enumerate(directories[:MOVES_STEP], 1):
         levels += 0 if txn.get(keys.tree(ino)) is None else sum(1 for _ in quotas.above(txn, ino))

@@ -14,7 +14,7 @@
 A *timeline* is one history of a Raft group. A restore, a recovery or a promotion begins the next one.
 
 Each object is compressed, and encrypted with a key of its own, which the recovery key wraps. Its name is authenticated with it.
-Listings are trusted without reading the objects, so the names that they show end with a dot and an HMAC. Whoever has only the
+Listings are trusted without reading the objects, so the names that they show end with a dot and an HMAC. Someone with only the
 store's keys can therefore delete objects, but can neither read, forge nor exchange them.
 
     MAGIC | ID of the recovery key, 8 bytes | wrapped key, 40 bytes | AES-256-GCM of: size u64 | zstd frame of a message
@@ -59,7 +59,7 @@ _M = TypeVar("_M", bound=Message)
 FOLDER: Final = "_backups"
 #: Parts and segments are closed at this size, before compression.
 OBJECT_BYTES: Final = 8 << 20
-#: No message is larger: the last record of a segment has at most 80 MiB.
+#: An upper bound for any message: a segment exceeds OBJECT_BYTES by one record, which has at most 80 MiB.
 _MESSAGE_BYTES_MAX: Final = 128 << 20
 _MAGIC: Final = b"KEELBAK2"
 _KEY_AT: Final = len(_MAGIC) + 8
@@ -86,8 +86,11 @@ class ArchiveDamaged(ClientError):
 
 
 class Base(NamedTuple):
-    """The state of a Raft group at one index of a timeline. The nonce tells two uploads of it apart. It begins with their
-    time of day, so that a base sorts behind the damaged one that it replaces."""
+    """The state of a Raft group at the index `at` of a timeline.
+
+    The nonce distinguishes two uploads of the same state. It begins with the upload's time of day, so that a base sorts after a
+    damaged one that it replaces.
+    """
 
     group: int
     timeline: str
@@ -104,7 +107,7 @@ class Base(NamedTuple):
 
 
 class ArchiveSegment(NamedTuple):
-    """The records after one index, up to another. Those of two leaders may overlap."""
+    """The changelog records after the index `after`, up to `last`. Segments from different leaders may overlap."""
 
     timeline: str
     after: int
@@ -113,15 +116,15 @@ class ArchiveSegment(NamedTuple):
 
 
 class Latest(NamedTuple):
-    """Says that the latest state of a group has this volume. The checksum is that of the volume's description."""
+    """Records that a group's latest state includes a volume. `checksum` covers the volume's description."""
 
     uuid: str
     group: int
     checksum: str
 
     @classmethod
-    def of(cls, about: admin_pb2.Backup) -> Latest:
-        return cls(about.uuid, about.group, f"{zlib.crc32(about.SerializeToString(deterministic=True)):08x}")
+    def of(cls, description: admin_pb2.Backup) -> Latest:
+        return cls(description.uuid, description.group, f"{zlib.crc32(description.SerializeToString(deterministic=True)):08x}")
 
     @property
     def path(self) -> str:
@@ -150,14 +153,14 @@ class Earlier(NamedTuple):
 
 
 def description_from(entry: Latest | Earlier, other: admin_pb2.Backup) -> admin_pb2.Backup:
-    """Describe an entry by its name, and by another description of its volume."""
-    about = admin_pb2.Backup(
+    """Rebuild an entry's description from its name and from another description of the same volume."""
+    description = admin_pb2.Backup(
         volume=other.volume, uuid=entry.uuid, group=entry.group, store=other.store, prefixes=other.prefixes
     )
     if isinstance(entry, Earlier):
-        about.name, about.created_s = entry.name, int(datetime.fromisoformat(entry.time).timestamp())
-        about.lacks_counts = True
-    return about
+        description.name, description.created_s = entry.name, int(datetime.fromisoformat(entry.time).timestamp())
+        description.lacks_counts = True
+    return description
 
 
 def timeline_number(timeline: str) -> int:
@@ -165,7 +168,7 @@ def timeline_number(timeline: str) -> int:
 
 
 def timeline_after(others: Iterable[str], cluster_id: str) -> str:
-    """The name of a new timeline of the Raft cluster with this ID. It sorts behind the others."""
+    """Return the name for a new timeline of the Raft cluster with this ID. It sorts after all `others`."""
     return f"{timeline_number(max(others, default='0')) + 1:06}-{_short(cluster_id)}"
 
 
@@ -179,36 +182,39 @@ def _short(cluster_id: str) -> str:
 
 def chain(after: int, segments: Iterable[ArchiveSegment]) -> list[ArchiveSegment]:
     """The segments that continue the index `after` without a gap, in order."""
-    found = []
-    for one in sorted(segments, key=lambda one: (one.after, -one.last)):
-        if one.after <= after < one.last:
-            found.append(one)
-            after = one.last
-    return found
+    contiguous = []
+    for segment in sorted(segments, key=lambda segment: (segment.after, -segment.last)):
+        if segment.after <= after < segment.last:
+            contiguous.append(segment)
+            after = segment.last
+    return contiguous
 
 
 def archives_in(store: ObjectStore) -> dict[str, str]:
-    """The IDs of the archives in a store, each with the ID of its recovery key. If the record of one is lost, any other of its
-    objects tells the same. Raises ObjectStoreError."""
-    found, listed = dict[str, str](), store.list(f"{FOLDER}/")
-    while (info := next(listed, None)) is not None:
-        if one := _CLUSTER.fullmatch(info.key):
-            found[one[1]] = info.key
-        elif one := _ANY.fullmatch(info.key):
-            found.setdefault(one[1], info.key)
+    """Map the ID of each archive in a store to the ID of its recovery key. Raises ObjectStoreError.
+
+    If an archive's record is lost, the key's ID is read from another of its objects.
+    """
+    object_keys, listing = dict[str, str](), store.list(f"{FOLDER}/")
+    while (info := next(listing, None)) is not None:
+        if match := _CLUSTER.fullmatch(info.key):
+            object_keys[match[1]] = info.key
+        elif match := _ANY.fullmatch(info.key):
+            object_keys.setdefault(match[1], info.key)
             if isinstance(store, Seekable):  # skip the rest of this archive: "0" follows "/"
-                listed = store.list_after(f"{FOLDER}/", f"{FOLDER}/{one[1]}0")
-    return {name: bytes(store.get(key, 0, _KEY_AT))[len(_MAGIC) :].hex() for name, key in found.items()}
+                listing = store.list_after(f"{FOLDER}/", f"{FOLDER}/{match[1]}0")
+    return {name: bytes(store.get(key, 0, _KEY_AT))[len(_MAGIC) :].hex() for name, key in object_keys.items()}
 
 
 class Archive:
     """One archive. Methods raise ObjectStoreError, and those that read contents also ArchiveDamaged. Thread-safe."""
 
     def __init__(self, store: ObjectStore, name: str, secret: bytes) -> None:
-        """`name`: the archive's ID. `secret`: the recovery key."""
+        """Open the archive with the ID `name`, using the recovery key `secret`."""
         self.store: Final = store
         self.id: Final = name
-        self.damaged: Final[set[ObjectInfo]] = set()  # as audits have found. A new upload has another time, and is not here
+        # Objects that audits have found damaged. A replacement has a new modification time, so it does not match.
+        self.damaged: Final[set[ObjectInfo]] = set()
         self._secret = secret
         self._naming_key = hmac.digest(secret, b"KeelFS names of backups", "sha256")
         self._root = f"{FOLDER}/{name}/"
@@ -227,23 +233,27 @@ class Archive:
             return False
         return True
 
-    def end(self, cluster_id: str, why: str) -> bool:
+    def end(self, cluster_id: str, reason: str) -> bool:
         """Record that the cluster whose first Raft group has this ID no longer writes here. Returns False, and records
         nothing, if another cluster has replaced it."""
-        own = [one for one in self.timelines(1)[-1:] if is_timeline_of(one, cluster_id)]
-        for timeline in own:
-            self._put(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote(text=why))
-        return bool(own)
+        own_timelines = [timeline for timeline in self.timelines(1)[-1:] if is_timeline_of(timeline, cluster_id)]
+        for timeline in own_timelines:
+            self._put(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote(text=reason))
+        return bool(own_timelines)
 
     def ending(self) -> str:
-        """Why the archive's newest cluster no longer writes here; empty if it has not said so."""
+        """Return why the archive's newest cluster has stopped writing here, or "" if it has recorded no end."""
         for timeline in self.timelines(1)[-1:]:
             with suppress(ArchiveDamaged):
                 return self._get(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote).text
         return ""
 
     def destroy(self) -> None:
-        """Delete all objects. What lists a backup goes first, and the archive's own record last, so this can be repeated."""
+        """Delete all objects of the archive.
+
+        The entries that list backups are deleted first and the archive's own record last, so that an interrupted call can be
+        repeated.
+        """
         for folder in ("volumes/", "bases/", ""):
             self._delete([info.key for info in self.store.list(self._root + folder)])
         self._delete([self._record])
@@ -251,28 +261,31 @@ class Archive:
     # --- timelines ---
 
     def timelines(self, group: int) -> list[str]:
-        """The timelines of a Raft group, the oldest first. The newest may have no base yet. One whose record is lost counts
-        while it has a base, because a restore would prefer that to a new timeline with a lower number."""
-        begun = {one[1] for one, _ in self._matching("timelines/", f"{group}/", _BEGUN)}
-        return sorted(begun | {one.timeline for one in self.bases(group)})
+        """Return the timelines of a Raft group, oldest first. The newest may have no base yet.
+
+        A timeline whose record is lost still counts while it has a base. Otherwise a new timeline could get a lower number, and
+        a restore would prefer the old base.
+        """
+        recorded = {match[1] for match, _ in self._matching("timelines/", f"{group}/", _BEGUN)}
+        return sorted(recorded | {base.timeline for base in self.bases(group)})
 
     def describe_timeline(self, group: int, timeline: str) -> changelog_pb2.ArchivedTimeline:
         return self._get(self._signed(f"timelines/{group}/{timeline}"), changelog_pb2.ArchivedTimeline)
 
-    def add_timeline(self, group: int, cluster_id: str, about: changelog_pb2.ArchivedTimeline) -> str:
-        """Begin a timeline of the Raft cluster with this ID. That replaces the clusters of all earlier ones."""
+    def add_timeline(self, group: int, cluster_id: str, description: changelog_pb2.ArchivedTimeline) -> str:
+        """Begin a timeline for the Raft cluster with this ID, which supersedes the clusters of all earlier timelines."""
         timeline = timeline_after(self.timelines(group), cluster_id)
-        self.put_timeline(group, timeline, about)
+        self.put_timeline(group, timeline, description)
         return timeline
 
-    def put_timeline(self, group: int, timeline: str, about: changelog_pb2.ArchivedTimeline) -> None:
-        self._put(self._signed(f"timelines/{group}/{timeline}"), about)
+    def put_timeline(self, group: int, timeline: str, description: changelog_pb2.ArchivedTimeline) -> None:
+        self._put(self._signed(f"timelines/{group}/{timeline}"), description)
 
     def set_writer(self, group: int, timeline: str, writer: str) -> None:
         self._put(f"{self._root}writers/{group}/{timeline}", changelog_pb2.ArchiveNote(text=writer))
 
     def writer(self, group: int, timeline: str) -> str:
-        """Who has last begun or continued a timeline; empty if that is not known."""
+        """Return the ID of the leadership that last began or continued a timeline, or "" if it is unknown."""
         with suppress(ArchiveDamaged):
             return self._get(f"{self._root}writers/{group}/{timeline}", changelog_pb2.ArchiveNote).text
         return ""
@@ -281,87 +294,99 @@ class Archive:
 
     def bases(self, group: int = 0) -> list[Base]:
         """The bases of one Raft group or of all, the oldest first."""
-        found = self._matching("bases/", f"{group}/" if group else "", _BASE)
-        return sorted(Base(int(one[1]), one[2], int(one[3]), one[4]) for one, _ in found)
+        matches = self._matching("bases/", f"{group}/" if group else "", _BASE)
+        return sorted(Base(int(match[1]), match[2], int(match[3]), match[4]) for match, _ in matches)
 
     def describe_base(self, base: Base) -> changelog_pb2.ArchivedBase:
         return self._get(self._signed(f"bases/{base.path}"), changelog_pb2.ArchivedBase)
 
-    def add_base(self, group: int, timeline: str, at: int, about: changelog_pb2.ArchivedBase, chunks: Iterable[bytes]) -> Base:
-        """Upload a state image. Sets the size and the number of parts in `about`. Also raises what `chunks` raises."""
-        base = Base(group, timeline, at, f"{about.created_ns:020}-{secrets.token_hex(4)}")
+    def add_base(
+        self, group: int, timeline: str, at: int, description: changelog_pb2.ArchivedBase, chunks: Iterable[bytes]
+    ) -> Base:
+        """Upload a state image, and set its size and number of parts in `description`. Errors from `chunks` propagate."""
+        base = Base(group, timeline, at, f"{description.created_ns:020}-{secrets.token_hex(4)}")
         record, folder = self._signed(f"bases/{base.path}"), f"{self._root}parts/{base.path}"
         try:
             for part in _parts(chunks):
-                about.stored_bytes += self._put_patiently(f"{folder}/{about.parts}", part)
-                about.parts += 1
-            self._put(record, about)
-        except ObjectStoreFull:  # or the parts of repeated attempts would take all space that becomes free
-            self._delete([record, *[f"{folder}/{number}" for number in range(about.parts)]])
+                description.stored_bytes += self._put_with_retries(f"{folder}/{description.parts}", part)
+                description.parts += 1
+            self._put(record, description)
+        except ObjectStoreFull:  # clean up, or the parts of repeated attempts would use any space that is freed
+            self._delete([record, *[f"{folder}/{number}" for number in range(description.parts)]])
             raise
         return base
 
     def parts(self, base: Base) -> list[ObjectInfo]:
-        """List the parts of a base. Raises ArchiveDamaged if one is missing, has another size, or is among the `damaged`."""
-        about, folder = self.describe_base(base), f"{self._root}parts/{base.path}/"
-        names = {f"{folder}{number}" for number in range(about.parts)}
+        """List the parts of a base. Raises ArchiveDamaged if a part is missing, has the wrong size, or is in `damaged`."""
+        description, folder = self.describe_base(base), f"{self._root}parts/{base.path}/"
+        names = {f"{folder}{number}" for number in range(description.parts)}
         parts = [info for info in self.store.list(folder) if info.key in names and info not in self.damaged]
-        if len(parts) != about.parts or sum([info.size for info in parts]) != about.stored_bytes:
+        if len(parts) != description.parts or sum([info.size for info in parts]) != description.stored_bytes:
             raise ArchiveDamaged(f"an object below {folder} in {self.store.url} is missing or damaged")
         return parts
 
-    def chunks(self, base: Base, about: changelog_pb2.ArchivedBase) -> Iterator[bytes]:
+    def chunks(self, base: Base, description: changelog_pb2.ArchivedBase) -> Iterator[bytes]:
         """The chunks of a base's state image."""
-        names = (f"{self._root}parts/{base.path}/{number}" for number in range(about.parts))
+        names = (f"{self._root}parts/{base.path}/{number}" for number in range(description.parts))
         for part in self._get_all(names, changelog_pb2.ArchivedPart):
             yield from part.chunks
 
-    def remove_bases(self, group: int, kept: Sequence[Base]) -> None:
-        """Delete the other bases of a group, and the parts of abandoned uploads, as far as they are older than `kept`'s newest.
-        Also delete the segments before the first kept base of their timeline."""
-        newest = max(kept)
-        self._delete([self._signed(f"bases/{one.path}") for one in self.bases(group) if one < newest and one not in kept])
-        paths = {one.path for one in kept}
+    def remove_bases(self, group: int, keep: Sequence[Base]) -> None:
+        """Delete a group's bases except those in `keep`, and the parts of abandoned uploads.
+
+        Nothing newer than the newest base in `keep` is deleted. Segments before the first kept base of their timeline are
+        deleted too.
+        """
+        newest = max(keep)
+        self._delete([self._signed(f"bases/{base.path}") for base in self.bases(group) if base < newest and base not in keep])
+        paths = {base.path for base in keep}
         parts = [
             (info.key.removeprefix(f"{self._root}parts/"), info) for info in self.store.list(f"{self._root}parts/{group}/")
         ]
         self._delete([info.key for path, info in parts if path < newest.path and path.rpartition("/")[0] not in paths])
-        firsts = {one.timeline: one.at for one in sorted(kept, reverse=True)}
-        older = [one for one in self.segments(group) if one.timeline <= newest.timeline]
-        self._delete([one.stored.key for one in older if one.last <= firsts.get(one.timeline, one.last)])
+        first_indexes = {base.timeline: base.at for base in sorted(keep, reverse=True)}
+        older = [segment for segment in self.segments(group) if segment.timeline <= newest.timeline]
+        self._delete(
+            [segment.stored.key for segment in older if segment.last <= first_indexes.get(segment.timeline, segment.last)]
+        )
 
     # --- the log ---
 
     def segments(self, group: int, since: Base | None = None, until: Earlier | None = None) -> list[ArchiveSegment]:
-        """The segments of a group: all, or those that end behind a base, including those of later timelines. The listing
-        ends with the first that begins behind the backup `until`."""
+        """List the segments of a group.
+
+        With `since`, list only those that end after that base, including those of later timelines. With `until`, stop at the
+        first segment that begins after that backup.
+        """
         after = f"{group}/{since.timeline}/{since.at:020}~" if since is not None else ""
-        found = self._matching("log/", f"{group}/", _SEGMENT, after)
-        segments = (ArchiveSegment(name[1], int(name[3]), int(name[2]), info) for name, info in found)
+        matches = self._matching("log/", f"{group}/", _SEGMENT, after)
+        segments = (ArchiveSegment(name[1], int(name[3]), int(name[2]), info) for name, info in matches)
         return list(takewhile(lambda segment: until is None or segment[:2] < (until.timeline, until.at), segments))
 
     def add_segment(self, base: Base, after: int, records: changelog_pb2.ArchivedSegment) -> int:
-        """Upload the records behind the index `after`, on the timeline of `base`. Returns the size of the object."""
+        """Upload the records after the index `after`, on the timeline of `base`. Returns the size of the object."""
         name = f"log/{base.group}/{base.timeline}/{records.batches[-1].last:020}_{after:020}"
         return self._put(self._signed(name), records)
 
     def read_segments(self, segments: Iterable[ArchiveSegment]) -> Iterator[changelog_pb2.ArchivedSegment]:
-        return self._get_all((one.stored.key for one in segments), changelog_pb2.ArchivedSegment)
+        return self._get_all((segment.stored.key for segment in segments), changelog_pb2.ArchivedSegment)
 
     # --- volumes ---
 
     def volumes(self, uuid: str = "") -> tuple[list[Latest], list[Earlier]]:
-        """What the archive lists of one volume, or of all."""
+        """Return the `Latest` entries and the earlier backups of one volume, or of all volumes if `uuid` is empty."""
         latest, earlier = [], []
-        for listed, _ in self._matching("volumes/", uuid and f"{uuid}/", _ENTRY):
-            if one := _LATEST.fullmatch(listed[0]):
-                latest.append(Latest(one[1], int(one[2]), one[3]))
-            elif one := _EARLIER.fullmatch(listed[0]):
-                earlier.append(Earlier(one[1], one[2], int(one[3]), int(one[4]), one[5], int(one[6]), int(one[7])))
-        return latest, sorted(earlier, key=lambda one: one.number)
+        for name, _ in self._matching("volumes/", uuid and f"{uuid}/", _ENTRY):
+            if match := _LATEST.fullmatch(name[0]):
+                latest.append(Latest(match[1], int(match[2]), match[3]))
+            elif match := _EARLIER.fullmatch(name[0]):
+                earlier.append(
+                    Earlier(match[1], match[2], int(match[3]), int(match[4]), match[5], int(match[6]), int(match[7]))
+                )
+        return latest, sorted(earlier, key=lambda backup: backup.number)
 
     def describe(self, entries: Iterable[Latest | Earlier]) -> Iterator[admin_pb2.Backup]:
-        return self._get_all((self._signed(f"volumes/{one.path}") for one in entries), admin_pb2.Backup)
+        return self._get_all((self._signed(f"volumes/{entry.path}") for entry in entries), admin_pb2.Backup)
 
     def intact_descriptions(self, entries: Sequence[Latest | Earlier]) -> dict[Latest | Earlier, admin_pb2.Backup]:
         """Describe the entries, except those that are missing or damaged."""
@@ -372,17 +397,20 @@ class Archive:
             return self.intact_descriptions(entries[:half]) | self.intact_descriptions(entries[half:]) if half else {}
 
     def guess_description(self, entry: Latest | Earlier) -> admin_pb2.Backup:
-        """Make up for a damaged description, with the newest intact one of the volume. Without any, its uuid is its name."""
+        """Return a substitute for a damaged description, based on the volume's newest intact one.
+
+        If none is intact, the volume's UUID serves as its name.
+        """
         latest, earlier = self.volumes(entry.uuid)
         others: list[Latest | Earlier] = [*latest, *reversed(earlier)]
-        intact = (about for other in others for about in self.intact_descriptions([other]).values())
+        intact = (description for other in others for description in self.intact_descriptions([other]).values())
         return description_from(entry, next(intact, admin_pb2.Backup(volume=entry.uuid)))
 
-    def add(self, entry: Latest | Earlier, about: admin_pb2.Backup) -> None:
-        self._put(self._signed(f"volumes/{entry.path}"), about)
+    def add(self, entry: Latest | Earlier, description: admin_pb2.Backup) -> None:
+        self._put(self._signed(f"volumes/{entry.path}"), description)
 
     def remove(self, entries: Iterable[Latest | Earlier]) -> None:
-        self._delete([self._signed(f"volumes/{one.path}") for one in entries])
+        self._delete([self._signed(f"volumes/{entry.path}") for entry in entries])
 
     # --- objects ---
 
@@ -406,20 +434,20 @@ class Archive:
     ) -> Iterator[tuple[re.Match[str], ObjectInfo]]:
         top = self._root + folder
         if after and isinstance(self.store, Seekable):
-            listed = self.store.list_after(top + start, top + after)
+            listing = self.store.list_after(top + start, top + after)
         else:
-            listed = dropwhile(lambda info: info.key <= top + after, self.store.list(top + start))
-        for info in listed:
+            listing = dropwhile(lambda info: info.key <= top + after, self.store.list(top + start))
+        for info in listing:
             name = info.key.removeprefix(self._root).rpartition(".")[0]
-            if (found := pattern.fullmatch(name, len(folder))) and info.key == self._signed(name):
-                yield found, info
+            if (match := pattern.fullmatch(name, len(folder))) and info.key == self._signed(name):
+                yield match, info
 
     def _signed(self, name: str) -> str:
-        """The key of an object that listings show."""
+        """Return an object's key with the HMAC suffix that authenticates it in listings."""
         key = self._root + name
         return f"{key}.{hmac.digest(self._naming_key, key.encode(), 'sha256')[:8].hex()}"
 
-    def _put_patiently(self, name: str, message: Message) -> int:
+    def _put_with_retries(self, name: str, message: Message) -> int:
         """Upload an object, with retries: a base has thousands of parts, and must not start over after one failure."""
         for wait_s in _PART_RETRIES_S:
             try:
@@ -436,9 +464,9 @@ class Archive:
             self.store.delete(batch)
 
     def _put(self, name: str, message: Message) -> int:
-        plain, own = message.SerializeToString(), cipher.new_key()
-        body = cipher.Cipher(own, name.encode()).encrypt(0, len(plain).to_bytes(8) + compress(Compression.ZSTD, plain))
-        self.store.put(name, [_MAGIC + bytes.fromhex(key_id(self._secret)) + cipher.wrap(self._secret, own), body])
+        plain, data_key = message.SerializeToString(), cipher.new_key()
+        body = cipher.Cipher(data_key, name.encode()).encrypt(0, len(plain).to_bytes(8) + compress(Compression.ZSTD, plain))
+        self.store.put(name, [_MAGIC + bytes.fromhex(key_id(self._secret)) + cipher.wrap(self._secret, data_key), body])
         return _BODY_AT + len(body)
 
     def _get(self, name: str, kind: type[_M]) -> _M:
@@ -447,8 +475,8 @@ class Archive:
         except ObjectMissing as error:
             raise ArchiveDamaged(f"{name} is missing in {self.store.url}") from error
         is_whole = len(sealed) > _BODY_AT and bytes(sealed[: len(_MAGIC)]) == _MAGIC
-        own = cipher.unwrap(self._secret, bytes(sealed[_KEY_AT:_BODY_AT])) if is_whole else None
-        body = own and cipher.Cipher(own, name.encode()).decrypt(0, sealed[_BODY_AT:])
+        data_key = cipher.unwrap(self._secret, bytes(sealed[_KEY_AT:_BODY_AT])) if is_whole else None
+        body = data_key and cipher.Cipher(data_key, name.encode()).decrypt(0, sealed[_BODY_AT:])
         if body and (size := int.from_bytes(body[:8])) <= _MESSAGE_BYTES_MAX:
             with suppress(DecodeError):
                 if (plain := decompress(Compression.ZSTD, memoryview(body)[8:], size)) is not None:
@@ -456,7 +484,9 @@ class Archive:
         raise ArchiveDamaged(f"{name} in {self.store.url} is damaged, or was not written with this recovery key")
 
     def _get_all(self, names: Iterable[str], kind: type[_M]) -> Iterator[_M]:
-        """The messages in order. Several are fetched at once, because a log may have thousands of small objects."""
+        """Yield the objects' messages in order. Several are fetched at once, because a log may have thousands of
+        small objects.
+        """
         ahead: deque[Future[_M]] = deque()
         with ThreadPoolExecutor(_READ_AHEAD, "archive") as threads:
             for name in names:

@@ -1,19 +1,22 @@
 """Uploads this Raft group's changelog to the cluster's archive, and from time to time a new base.
 
-Rules
- - The position is kept only in the store. A new leader reads it there, and so does this one after any failure.
- - The newest timeline is continued only by its own Raft cluster, at the address where it was written, and only if the
-   changelog here continues it. Otherwise a new timeline begins.
- - An entry that has met damage, or repairs it, ends the timeline. The base may be older than the damage, and a replay of that
-   entry would then give another result. Its record says so, and never gets into that timeline. So the next leader finds it.
- - A cluster that finds a newer timeline than its own has been replaced, and writes nothing more.
- - A copy of a single server's directory has the same ID, and may continue the same timeline. So each leader names itself as
-   the writer. One that later finds another name there begins a new timeline, which replaces the other server.
- - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is complete.
- - If the archive's store and a volume's are both full, that would wait forever. The leader then lets the volume delete. A
-   restore, or the fsck that it asks for, reports what that has cost.
- - A further base is written only after the log has reached it. So it proves how far the log went.
- - Only threads wait for the store. No request of a client does.
+Rules:
+
+- The upload position is kept only in the store. A new leader reads it there, and so does this leader after any failure.
+- The newest timeline is continued only by its own Raft cluster, at the store URL where it was written, and only if the local
+  changelog continues it. Otherwise a new timeline begins.
+- An entry that encounters or repairs damage ends the timeline. The base may be older than the damage, and replaying that entry
+  would then give a different result. The entry's record is flagged and never uploaded to that timeline, so the next leader
+  notices it too.
+- A cluster that finds a newer timeline than its own has been replaced, and stops writing.
+- A copy of a single server's directory has the same ID, and may continue the same timeline. So each leader registers as the
+  timeline's writer. A leader that later finds another writer there begins a new timeline, which replaces the other server.
+- Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is complete.
+- If the archive's store and a volume's store are both full, deletions would wait forever. The leader then lets them proceed. A
+  restore, or the fsck that it asks for, reports the data that is missing as a result.
+- Each base after a timeline's first is written only once the archived log has reached it. So a base proves how far the log
+  went.
+- Only threads wait for the store. Client requests never do.
 """
 
 from __future__ import annotations
@@ -69,19 +72,22 @@ _log = get_logger(__name__)
 INTERVAL_S: Final = 3.0
 #: The leader checks this often that the archive is still its own.
 CHECK_S: Final = 60.0
-#: What a store, the network, or this node's disk can cause.
+#: The exceptions that a store, the network, or this node's disk can cause.
 FAILURES: Final = (ClientError, OSError, MetaserverError, StoreError, CorruptState)
 
 _SET_UP: Final = "`keelfs backup setup --store STORE`"
 
 
 class _Outdated(MetaserverError):
-    """The leader writes another archive or timeline by now."""
+    """The leader has switched to another archive or timeline."""
 
 
 class _End(NamedTuple):
-    """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_last`: the store has no
-    later base or segment, which would be one that cannot be read."""
+    """The end, in the store, of the newest timeline that has a base.
+
+    `log_bytes` is the size of the log after `base`. `is_last` is false if the store has a later base or segment that cannot be
+    used.
+    """
 
     base: Base
     about: changelog_pb2.ArchivedBase
@@ -94,8 +100,11 @@ class _End(NamedTuple):
 
 @dataclass(slots=True)
 class Timeline:
-    """The timeline that this leader writes. `base`: its newest, which has `base_bytes` in the store. `log_bytes`: the size of
-    the log behind that. `end`: the last record in the store. Until the first base is written, `base` has no nonce."""
+    """The timeline that this leader writes.
+
+    `base` is its newest base, which takes `base_bytes` in the store, and `log_bytes` is the size of the log after it. `end` is
+    the last uploaded record. Until the first base is written, `base` has no nonce.
+    """
 
     archive: Archive
     base: Base
@@ -104,28 +113,33 @@ class Timeline:
     end: Point
 
     def require_own(self, *, may_be_lost: bool = False) -> None:
-        """Raise an error if the timeline is gone, or is no longer the newest. Blocks."""
+        """Raise ArchiveDamaged if a newer timeline exists, or if this one is missing and not `may_be_lost`. Blocks."""
         newest = max(self.archive.timelines(self.base.group), default="")
         if newest > self.base.timeline or (newest < self.base.timeline and not may_be_lost):
             raise ArchiveDamaged(f"somebody else has changed the backups in {self.archive.store.url}")
 
 
 class _WaitingStores:
-    """The stores in which deletions wait for the archive, until it has caught up. `released`: for each full one, the index and
-    the steady time up to which they wait no longer."""
+    """The stores whose deletions are waiting for the archive to catch up.
+
+    `released` maps each full store to the index and the steady time up to which its deletions may proceed anyway.
+    """
 
     def __init__(self) -> None:
         self.urls: Final[set[str]] = set()
         self.released: Final[dict[str, tuple[int, int]]] = {}
         self._tested_s: dict[str, float] = {}
-        self._full: set[str] = set()  # at their last test
+        self._full: set[str] = set()  # the stores that were full when last tested
 
     async def find_full(self, archive_url: str, now_s: float) -> set[str]:
-        """Find the full ones, given that the archive's store is full. Another bucket may share a disk or a quota with it. One
-        that has room keeps its data, because deleting it would only damage the latest state."""
+        """Return the waiting stores that are full, given that the archive's store is full.
+
+        Another bucket may share a disk or a quota with the archive. A store that has room keeps its data, because deleting
+        there would damage the latest backup for no gain.
+        """
         others = self.urls - {archive_url}
         tested_s, url = min([(self._tested_s.get(url, -math.inf), url) for url in others], default=(now_s, ""))
-        if now_s - tested_s > CHECK_S:  # only one, because each test delays the next attempt
+        if now_s - tested_s > CHECK_S:  # test only one store, because each test delays the next upload attempt
             self._tested_s[url] = now_s
             self._full.discard(url)
             with contextlib.suppress(*FAILURES):
@@ -136,25 +150,28 @@ class _WaitingStores:
 
 
 class Archiver:
-    """For one leadership. `timeline`: None until the archive has a complete state of this group. `error`: why the last attempt
-    has failed. `stalled`: the newest timeline while the store is full, for reading and deleting only. Indexes are those of the
-    log."""
+    """Uploads the changelog and the bases during one leadership. All indexes are log indexes.
+
+    `timeline` is None until the archive has a complete state of this group. `error` says why the last attempt failed. While the
+    store is full, `stalled` is the newest timeline, which may be used only for reading and deleting.
+    """
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
         self._txn = resources.store
         self._clock = resources.clock
         self._news = News()
-        self._settings = BackupSettings()  # those of `timeline`
-        self._needed = resources.last_record()  # the newest record that a restore needs
-        self._archived = self._archived_ns = -1  # the archive has all records up to this index, and up to this steady time
+        self._settings = BackupSettings()  # the settings under which `timeline` was opened
+        self._needed_index = resources.last_record()  # the newest record that a restore needs
+        # The archive has all records up to this index, and up to this steady time.
+        self._archived_index = self._archived_ns = -1
         self._behind_since_s = self._clock()
-        self._flushed = -1  # somebody waits for this record, so its upload does not wait for the interval
+        self._flush_index = -1  # `flush` waits for this record, so it is uploaded without the usual pause
         self._failures = 0
-        self._damaged = 0  # the index of the last entry that has met damage
+        self._damage_index = 0  # the last entry that encountered damage
         self._own_timeline = ("", "")  # the archive and the timeline that this leadership has last begun or continued
         self._writer = secrets.token_hex(8)
-        self._named_in = ("", "")  # the archive and the timeline in which it has named itself as the writer
+        self._registered_in = ("", "")  # the archive and the timeline in which it has registered as the writer
         self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
         self._waiting = _WaitingStores()
@@ -182,49 +199,54 @@ class Archiver:
 
     @property
     def lag_s(self) -> float:
-        """The age of the oldest change that the archive lacks. A new leader knows only since when it leads."""
-        return self._clock() - self._behind_since_s if self._needed > self._archived else 0.0
+        """The age of the oldest change that the archive lacks. A new leader counts from its election."""
+        return self._clock() - self._behind_since_s if self._needed_index > self._archived_index else 0.0
 
     def has(self, index: int) -> bool:
-        """Whether no backup lacks the records up to this index."""
-        return not self.is_on or self._archived >= min(index, self._needed)
+        """Whether the archive has all needed records up to this index. Always true while backups are off."""
+        return not self.is_on or self._archived_index >= min(index, self._needed_index)
 
     def needed_ns(self) -> int | None:
-        """The steady time up to which slices that were queued for deletion may be deleted; None: there is no limit."""
-        return None if self.has(self._needed) else self._archived_ns
+        """Return the steady time up to which queued slices may be deleted, or None if there is no limit."""
+        return None if self.has(self._needed_index) else self._archived_ns
 
     def deletable_ns(self, store: str) -> int | None:
-        """Like `needed_ns`, for the slices in the store at this URL. Asks for their release if that store is full."""
+        """Return the limit of `needed_ns` for the slices in the store at this URL.
+
+        This also registers the store as waiting, so that its deletions are released if both it and the archive's store are
+        full.
+        """
         if (needed_ns := self.needed_ns()) is None:
             return None
         self._waiting.urls.add(store)
         index, released_ns = self._waiting.released.get(store, (-1, -1))
-        return None if index >= self._needed else max(needed_ns, released_ns)
+        return None if index >= self._needed_index else max(needed_ns, released_ns)
 
     async def wait_until_deletable(self, store: str, limit_s: float) -> None:
         """Wait until the data that has been removed so far may be deleted from this store. Raises FsError, like `flush`."""
-        wanted = self._needed
+        target_index = self._needed_index
         try:
             if self.deletable_ns(store) is not None:
                 await self.flush(limit_s)
         except FsError:
-            if store not in self._waiting.released or self._waiting.released[store][0] < wanted:
+            if store not in self._waiting.released or self._waiting.released[store][0] < target_index:
                 raise
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
-        """Follow an applied entry. What the leader logs by itself while nothing happens goes along with the next change."""
+        """Schedule an applied entry for upload. An idle leader's housekeeping is only uploaded with the next real change."""
         if not all(map(_is_idle, items)):
             self.want_all()
 
     def want_all(self) -> None:
-        """Archive all entries that are applied."""
-        was_current, self._needed = self._needed <= self._archived, self._txn.index_applied
+        """Request the upload of all applied entries."""
+        was_current = self._needed_index <= self._archived_index
+        self._needed_index = self._txn.index_applied
         if was_current:
             self._behind_since_s = self._clock()
             self._news.tell()
 
     def on_settings(self, _item: Item, _: Result) -> None:
-        """Leave the archive at once if the settings name another one."""
+        """Stop using the current archive at once if the backup settings have changed."""
         if (backups.settings(self._txn) or BackupSettings()) != self._settings:
             self._leave()
             self.stalled = None
@@ -233,13 +255,13 @@ class Archiver:
         self._news.tell()
 
     def on_damage(self, index: int) -> None:
-        """Begin a timeline whose base includes this entry."""
-        self._damaged = index
+        """End the timeline, because the entry at `index` encountered damage. The next timeline's base includes that entry."""
+        self._damage_index = index
         self._leave()
         self._news.tell()
 
     def want_base(self) -> None:
-        """Write a new base, which makes the latest state independent of whatever is damaged in the store."""
+        """Request a new base, so that the latest state no longer depends on damaged objects in the store."""
         self._wants_base = True
         self._news.tell()
 
@@ -249,37 +271,43 @@ class Archiver:
         await self._news.until(lambda: not self._wants_base, limit_s)
 
     async def may_repair(self, timeline: Timeline) -> bool:
-        """Whether no other server has taken over, which may have deleted objects on purpose. Raises ReplicationError or one of
-        FAILURES, also if this leader or its cluster was replaced."""
+        """Return False if another server has taken over the timeline, because it may have deleted objects on purpose.
+
+        Raises ReplicationError or one of FAILURES, in particular if this leader or its cluster was replaced.
+        """
         await in_thread(partial(timeline.require_own, may_be_lost=True))
         has_rival = await self._has_other_writer(timeline.archive, timeline.base)
         await self._resources.replicator.read_barrier()
         return not has_rival
 
     async def replace_records(self, timeline: Timeline) -> bool:
-        """Write the records of the archive and the timeline again if the store has lost them. Returns whether it had. Raises
-        one of FAILURES."""
+        """Rewrite the records of the archive and the timeline if the store has lost them.
+
+        Returns whether anything was rewritten. Raises one of FAILURES.
+        """
         archive, base = timeline.archive, timeline.base
         is_listed = base.timeline in await in_thread(archive.timelines, base.group)
         if (is_listed and await in_thread(archive.exists)) or self.timeline is not timeline:
             return False
-        if not is_listed:  # when it began is lost, so the record has no time
-            about = changelog_pb2.ArchivedTimeline(epoch=succession.epoch(self._txn))
-            await in_thread(archive.put_timeline, base.group, base.timeline, about)
+        if not is_listed:  # the timeline's start time is lost, so the new record has none
+            description = changelog_pb2.ArchivedTimeline(epoch=succession.epoch(self._txn))
+            await in_thread(archive.put_timeline, base.group, base.timeline, description)
         await in_thread(archive.create)
         return True
 
     async def flush(self, limit_s: float | None = None) -> Timeline:
         """Wait until the archive has all changes so far. Raises FsError if it fails or takes longer than `limit_s`."""
-        wanted = self._flushed = self._needed
+        target_index = self._flush_index = self._needed_index
         failures = self._failures
         self._news.tell()
-        await self._news.until(lambda: self._archived >= wanted or self._failures > failures or not self.is_on, limit_s)
+        await self._news.until(
+            lambda: self._archived_index >= target_index or self._failures > failures or not self.is_on, limit_s
+        )
         if not self.owns_data():
             raise FsError(errno.EROFS, "this cluster was replaced by a mirror; ask the cluster that owns the data")
         if not self.is_on:
             raise FsError(errno.EOPNOTSUPP, f"this cluster makes no backups; set them up with {_SET_UP}")
-        if self._archived < wanted or self.timeline is None:
+        if self._archived_index < target_index or self.timeline is None:
             raise FsError(errno.EIO, f"the backups are not current: {self._log_error or 'the leader is still writing them'}")
         return self.timeline
 
@@ -308,51 +336,55 @@ class Archiver:
         if changelog is None:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
         if mirror.backups_belong_in(self._txn) and succession.switchover(self._txn) is not None:
-            # The other site's archive must stay restorable there, and this state names the stores here.
+            # The settings still name the other site's archive, which must stay restorable there. This state refers to the
+            # stores of this site, so it must not be uploaded to that archive.
             raise MetaserverError("a switchover has not moved them to this site yet; `keelfs mirror switchover` does that")
         timeline = await self._open(settings, changelog)
-        await self._name_writer(timeline)
+        await self._register_writer(timeline)
         checked_s = self._clock()
         while self.is_on and backups.settings(self._txn) == settings and not self._is_before_damage(timeline.base):
-            self._settings, self.timeline, began_s = settings, timeline, self._clock()
+            self._settings, self.timeline = settings, timeline
+            began_s = self._clock()
             if began_s - checked_s >= CHECK_S:
-                await in_thread(partial(timeline.require_own, may_be_lost=True))  # an audit repairs that
+                await in_thread(partial(timeline.require_own, may_be_lost=True))  # an audit restores a lost timeline
                 if await self._has_other_writer(timeline.archive, timeline.base):
                     _log.warning("another server writes these backups; if it runs on a copy of this data directory, stop it")
                     return
-                await self._name_writer(timeline)
+                await self._register_writer(timeline)
                 checked_s = began_s
-            if self._needed > self._archived or self._log_error:
+            if self._needed_index > self._archived_index or self._log_error:
                 try:
                     await self._upload(timeline, changelog)
                 except ObjectStoreFull:
                     await self._stall(timeline, settings)
                     raise
                 pause_s = began_s + INTERVAL_S - self._clock()
-                await self._news.until(lambda: self.timeline is None or self._flushed > self._archived, pause_s)
-            await self._news.until(lambda: self.timeline is None or self._needed > self._archived, CHECK_S)
+                await self._news.until(lambda: self.timeline is None or self._flush_index > self._archived_index, pause_s)
+            await self._news.until(lambda: self.timeline is None or self._needed_index > self._archived_index, CHECK_S)
             if self.timeline is not timeline:
                 return
 
-    async def _name_writer(self, timeline: Timeline) -> None:
-        """Name this leadership as the timeline's writer, unless it has done so."""
+    async def _register_writer(self, timeline: Timeline) -> None:
+        """Register this leadership as the timeline's writer, unless it already has."""
         archive, base = timeline.archive, timeline.base
-        if self._named_in != (archive.id, base.timeline):
-            with contextlib.suppress(ObjectStoreError):  # the next check repeats it; a full store must still let backups go
+        if self._registered_in != (archive.id, base.timeline):
+            # The next check retries. Failing here would keep backups from being deleted in a full store.
+            with contextlib.suppress(ObjectStoreError):
                 await in_thread(archive.set_writer, base.group, base.timeline, self._writer)
-                self._named_in = archive.id, base.timeline
+                self._registered_in = archive.id, base.timeline
 
     async def _has_other_writer(self, archive: Archive, base: Base) -> bool:
-        """Whether another leader has continued the timeline of this base after this one."""
-        is_named = self._named_in == (archive.id, base.timeline)
-        return is_named and await in_thread(archive.writer, base.group, base.timeline) not in ("", self._writer)
+        """Whether another leader has registered as the writer of this base's timeline since this leader did."""
+        is_registered = self._registered_in == (archive.id, base.timeline)
+        return is_registered and await in_thread(archive.writer, base.group, base.timeline) not in ("", self._writer)
 
     async def _upload(self, timeline: Timeline, changelog: Changelog) -> None:
         """Upload all records that exist now."""
-        wanted, wanted_ns, began_s = self._txn.index_applied, machine.last_time(self._txn), self._clock()
-        while timeline.end.index < wanted:
+        target_index, target_ns = self._txn.index_applied, machine.last_time(self._txn)
+        began_s = self._clock()
+        while timeline.end.index < target_index:
             segment, end, size = changelog_pb2.ArchivedSegment(), timeline.end, 0
-            while size < OBJECT_BYTES and end.index < wanted and (piece := await changelog.read(*end)) is not None:
+            while size < OBJECT_BYTES and end.index < target_index and (piece := await changelog.read(*end)) is not None:
                 if self._is_before_damage(timeline.base):
                     return
                 segment.batches.add(records=piece.records, deflated=piece.deflated, size=piece.size, last=piece.last.index)
@@ -362,29 +394,34 @@ class Archiver:
             self._require_current(timeline.archive)
             segment.digest, segment.next_slice = end.digest, numbers.counter(self._txn, keys.NEXT_SLICE)
             segment.admins = self._resources.admins()
-            stored = await in_thread(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
-            timeline.log_bytes += max(stored, retention.SEGMENT_BYTES_MIN)
+            stored_bytes = await in_thread(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
+            timeline.log_bytes += max(stored_bytes, retention.SEGMENT_BYTES_MIN)
             timeline.end = end
         if self.timeline is timeline:
             self.stalled, self._waiting = None, _WaitingStores()
-            # Later entries may have the same time as the last one here.
-            self._archived, self._archived_ns, self._behind_since_s = max(wanted, timeline.end.index), wanted_ns - 1, began_s
+            self._archived_index = max(target_index, timeline.end.index)
+            # Later entries may have the same time as the last uploaded one, and their deletions must still wait.
+            self._archived_ns = target_ns - 1
+            self._behind_since_s = began_s
             self._log_error = ""
             self._news.tell()
 
     def _is_before_damage(self, base: Base) -> bool:
-        """Whether an entry after this base has met damage, so that its timeline must get no more records. Ask again after each
-        wait: `on_damage` leaves only `self.timeline`, and not one that is being opened or begun."""
-        return base.at < self._damaged
+        """Whether an entry after this base encountered damage, so that its timeline must get no more records.
+
+        Check this again after each await: `on_damage` resets only `self.timeline`, and not a timeline that is still being
+        opened or begun.
+        """
+        return base.at < self._damage_index
 
     def _require_current(self, archive: Archive) -> None:
-        """Raise _Outdated if the archive was replaced. The new recovery key in the state must not get into a former one."""
+        """Raise _Outdated if the settings name another archive, whose recovery key must not leak into the former one."""
         if backups.archive_id(self._txn) != archive.id:
             raise _Outdated
 
     async def _open(self, settings: BackupSettings, changelog: Changelog) -> Timeline:
         """Find the timeline to continue, or begin one."""
-        archive = self.timeline.archive if self.timeline is not None else await in_thread(_opened, settings)
+        archive = self.timeline.archive if self.timeline is not None else await in_thread(_open_archive, settings)
         try:
             newest = await self._newest_timeline(archive)
         except ArchiveDamaged:
@@ -395,7 +432,8 @@ class Archiver:
         is_intact = end is not None and end.is_last and await in_thread(_is_in_place, archive, end)
         if end is not None and await self._has_other_writer(archive, end.base):
             is_intact = False
-        await self._resources.replicator.read_barrier()  # a deposed leader would take its successor's log for another history
+        # Confirm the leadership. A deposed leader would mistake its successor's uploads for a diverged history.
+        await self._resources.replicator.read_barrier()
         if end is not None:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
             history = await _compare(changelog, end.point)
@@ -409,7 +447,8 @@ class Archiver:
         self._leave()
         has_base = end is not None and end.base.timeline == newest
         try:
-            if has_base or self._own_timeline != (archive.id, newest):  # otherwise its first base has failed, and is repeated
+            # If this leader's own newest timeline has no base, its first upload has failed. Reuse that timeline.
+            if has_base or self._own_timeline != (archive.id, newest):
                 newest = await self._add_timeline(archive)
             return await self._begin_timeline(archive, changelog, newest)
         except ObjectStoreFull:
@@ -419,8 +458,8 @@ class Archiver:
     async def _newest_timeline(self, archive: Archive) -> str:
         """The group's newest timeline, or "". Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
         if not await in_thread(archive.exists):
-            why = f"{archive.store.url} no longer has this cluster's backups; bring them back, or begin anew with {_SET_UP}"
-            raise ArchiveDamaged(why)
+            text = f"{archive.store.url} no longer has this cluster's backups; bring them back, or start over with {_SET_UP}"
+            raise ArchiveDamaged(text)
         *older, newest = await in_thread(archive.timelines, self._resources.config.group) or [""]
         if await self._is_replaced(archive, older, newest):
             raise ArchiveDamaged(
@@ -430,34 +469,38 @@ class Archiver:
         return newest
 
     async def _is_replaced(self, archive: Archive, older: list[str], newest: str) -> bool:
-        own = self._resources.cluster_id()
-        if is_timeline_of(newest, own):  # a copy of a single server's directory has the same ID, and may have begun it
+        cluster_id = self._resources.cluster_id()
+        # A copy of a single server's directory has the same ID, and may have begun the newest timeline.
+        if is_timeline_of(newest, cluster_id):
             return self._own_timeline[0] == archive.id and self._own_timeline[1] in older
-        former = [one for one in older if is_timeline_of(one, own)][-1:]
+        former = [timeline for timeline in older if is_timeline_of(timeline, cluster_id)][-1:]
         group, epoch = self._resources.config.group, succession.epoch(self._txn)
         return bool(former) and not await in_thread(_is_promoted_since, archive, group, [*former, newest], epoch)
 
     async def _add_timeline(self, archive: Archive) -> str:
         resources, group = self._resources, self._resources.config.group
-        about = changelog_pb2.ArchivedTimeline(created_ns=resources.time.wall_ns(), epoch=succession.epoch(self._txn))
+        description = changelog_pb2.ArchivedTimeline(created_ns=resources.time.wall_ns(), epoch=succession.epoch(self._txn))
         self._own_timeline = ("", "")  # an upload that fails may still have arrived
-        name = await in_thread(archive.add_timeline, group, resources.cluster_id(), about)
+        name = await in_thread(archive.add_timeline, group, resources.cluster_id(), description)
         self._own_timeline = archive.id, name
         return name
 
     async def _begin_timeline(self, archive: Archive, changelog: Changelog, name: str) -> Timeline:
-        """Write the first base of a new timeline. The log follows meanwhile, because the changelog does not wait for it."""
+        """Write the first base of a new timeline.
+
+        The log is uploaded meanwhile, because the changelog could otherwise be trimmed before a large base is complete.
+        """
         async with self._writing_base(archive, name) as (start, writing):
             timeline = Timeline(archive, Base(self._resources.config.group, name, start.index, ""), 0, 0, start)
             while not (await asyncio.wait([writing], timeout=INTERVAL_S))[0]:
-                with contextlib.suppress(ObjectStoreError):  # it is repeated, and a large base must not start over for that
+                with contextlib.suppress(ObjectStoreError):  # retry later instead of restarting a large base
                     await self._upload(timeline, changelog)
             timeline.base, timeline.base_bytes = writing.result()
         self._wants_pruning = True
         return timeline
 
     def _leave(self) -> None:
-        self.timeline, self._archived, self._archived_ns = None, -1, -1
+        self.timeline, self._archived_index, self._archived_ns = None, -1, -1
 
     async def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
         """Release the deletions that wait in full stores, after the archive's store has refused a write."""
@@ -471,7 +514,7 @@ class Archiver:
     # --- bases ---
 
     async def renew_bases(self) -> None:
-        """Upload a new base whenever one is due, and delete what no backup needs then, until cancelled."""
+        """Upload a new base whenever one is due, and then prune the archive, until cancelled."""
         while True:
             await self._news.until(
                 lambda: self.timeline is not None and self.is_on and (self._wants_pruning or self._is_base_due())
@@ -481,9 +524,9 @@ class Archiver:
             try:
                 if self._is_base_due():
                     async with self._writing_base(timeline.archive, timeline.base.timeline, timeline) as (_, writing):
-                        covered = timeline.log_bytes
+                        covered_bytes = timeline.log_bytes
                         timeline.base, timeline.base_bytes = await writing
-                    timeline.log_bytes -= covered
+                    timeline.log_bytes -= covered_bytes
                     self._wants_base, self._wants_pruning = False, True
                     self._news.tell()
                 await in_thread(prune, timeline, list(self.unlisted))
@@ -497,20 +540,23 @@ class Archiver:
                 await asyncio.sleep(INTERVAL_S)
 
     def _is_base_due(self) -> bool:
-        now = self.timeline
-        return now is not None and (self._wants_base or retention.is_base_due(now.base_bytes, now.log_bytes))
+        timeline = self.timeline
+        return timeline is not None and (self._wants_base or retention.is_base_due(timeline.base_bytes, timeline.log_bytes))
 
     @contextlib.asynccontextmanager
     async def _writing_base(
         self, archive: Archive, timeline: str, continued: Timeline | None = None
     ) -> AsyncIterator[tuple[Point, asyncio.Future[tuple[Base, int]]]]:
-        """Upload the present state, after the log of `continued` has reached it. Gives its last record, and a future of the
-        base and its size. Leaving ends the upload. Raises FsError, like `flush`."""
+        """Start uploading the current state as a base. With `continued`, first wait until that timeline's log has reached it.
+
+        Yields the state's last record, and a future of the base and its size. Leaving the context cancels the upload. Raises
+        FsError, like `flush`.
+        """
         resources = self._resources
         self._require_current(archive)
-        at = Point(resources.last_record(), self._txn.digest)  # later entries are the log's own, and change nothing
-        about = changelog_pb2.ArchivedBase(
-            digest=at.digest,
+        point = Point(resources.last_record(), self._txn.digest)  # any later entries are Raft's own, and change nothing
+        description = changelog_pb2.ArchivedBase(
+            digest=point.digest,
             created_ns=resources.time.wall_ns(),
             next_slice=numbers.counter(self._txn, keys.NEXT_SLICE),
             state_bytes=self._txn.stat().used_bytes,
@@ -520,9 +566,9 @@ class Archiver:
         )
 
         def write() -> tuple[Base, int]:
-            base = archive.add_base(resources.config.group, timeline, at.index, about, view.copy())
-            _log.info("a base of the backups was written", index=at.index, bytes=about.stored_bytes)
-            return base, about.stored_bytes
+            base = archive.add_base(resources.config.group, timeline, point.index, description, view.copy())
+            _log.info("a base of the backups was written", index=point.index, bytes=description.stored_bytes)
+            return base, description.stored_bytes
 
         with contextlib.closing(self._txn.view()) as view:
             if continued is not None:
@@ -531,14 +577,15 @@ class Archiver:
                     raise _Outdated
             writing = in_daemon_thread(partial(_guarded, write))
             try:
-                yield at, writing
+                yield point, writing
             finally:
                 if not writing.cancel() and not writing.cancelled():
-                    writing.exception()  # another error may have ended the context
+                    writing.exception()  # mark it as retrieved, in case another error has ended the context
 
 
 def _is_idle(item: Item) -> bool:
-    kind = type(op := item.op)
+    op = item.op
+    kind = type(op)
     return kind is ops.NoteMirror or kind is ops.NoteRehearsal or (kind is ops.Reap and op == ops.Reap((), 1))
 
 
@@ -562,11 +609,11 @@ async def _compare(changelog: Changelog, point: Point) -> _History:
 
 
 async def _can_replay(changelog: Changelog, point: Point) -> bool:
-    """Whether all records behind this point can be read, and none shows damage."""
+    """Whether all records after this point can be read, and none shows damage."""
     last = changelog.last.index
     try:
         while point.index < last and (piece := await changelog.read(*point)) is not None:
-            if any(one.shows_damage for one in (await asyncio.to_thread(piece.decode)).records):
+            if any(record.shows_damage for record in (await asyncio.to_thread(piece.decode)).records):
                 return False
             point = piece.last
     except (Trimmed, Damaged):
@@ -583,12 +630,12 @@ def _lacks_changes(history: _History, *, has_written_them: bool) -> bool:
 
 
 async def in_thread(call: Callable[[*_Ts], _T], *arguments: *_Ts) -> _T:
-    """Make a call that uses the store. One that hangs does not keep the server from stopping. Raises one of FAILURES."""
+    """Run a blocking store call in a daemon thread, so that a hung call cannot delay shutdown. Raises one of FAILURES."""
     return await in_daemon_thread(partial(_guarded, partial(call, *arguments)))
 
 
 def _guarded(call: Callable[[], _T]) -> _T:
-    """Run a call, and wrap unexpected exceptions: none from a store's library or a key provider may end the server."""
+    """Run a call, and wrap unexpected exceptions, so that a store's library or a key provider cannot crash the server."""
     try:
         return call()
     except FAILURES:
@@ -597,7 +644,7 @@ def _guarded(call: Callable[[], _T]) -> _T:
         raise MetaserverError(f"{type(error).__name__}: {error}") from error
 
 
-def _opened(settings: BackupSettings) -> Archive:
+def _open_archive(settings: BackupSettings) -> Archive:
     return Archive(open_store(settings.store, create=False), settings.archive, settings.secret)
 
 
@@ -607,21 +654,23 @@ def _is_full(url: str) -> bool:
 
 
 def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch: int) -> bool:
-    """Whether a cluster with this epoch was promoted after these timelines began, as a source that takes its data back is."""
+    """Whether a cluster with this epoch was promoted after these timelines began, for example by taking its data back."""
     try:
-        return all(epoch > archive.describe_timeline(group, one).epoch for one in timelines)
+        return all(epoch > archive.describe_timeline(group, timeline).epoch for timeline in timelines)
     except ArchiveDamaged:
         return False
 
 
 def _is_in_place(archive: Archive, end: _End) -> bool:
-    """Whether this is the store that the timeline was written to. At another address it may be a partial copy, and a store
-    that the cluster has left lacks what came later."""
+    """Whether the timeline was written to this store URL, and the cluster has not left the store since.
+
+    A store at another URL may be a partial copy, and a store that the cluster has left lacks the later uploads.
+    """
     return end.about.store == archive.store.url and not archive.ending()
 
 
 def _find_end(archive: Archive, group: int) -> _End | None:
-    """The end of the group's backups, from its newest readable base on; None if no base can be read."""
+    """Find the end of the group's backups, starting at its newest readable base. Returns None if no base can be read."""
     bases = archive.bases(group)
     for base in reversed(bases):
         with contextlib.suppress(ArchiveDamaged):
@@ -630,39 +679,48 @@ def _find_end(archive: Archive, group: int) -> _End | None:
 
 
 def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> _End:
-    about = archive.describe_base(base)
-    listed = [one for one in archive.segments(base.group, base) if one.timeline == base.timeline]
-    segments = chain(base.at, listed)
-    size = sum([max(one.stored.size, retention.SEGMENT_BYTES_MIN) for one in segments])
-    for one in reversed(segments):
+    description = archive.describe_base(base)
+    in_timeline = [segment for segment in archive.segments(base.group, base) if segment.timeline == base.timeline]
+    segments = chain(base.at, in_timeline)
+    size = sum([max(segment.stored.size, retention.SEGMENT_BYTES_MIN) for segment in segments])
+    for segment in reversed(segments):
         with contextlib.suppress(ArchiveDamaged):
-            [last] = archive.read_segments([one])
-            is_last = is_newest and one.last == max([other.last for other in listed])
-            return _End(base, about, Point(one.last, last.digest), last.next_slice, one.stored.modified_s, size, is_last)
+            [last] = archive.read_segments([segment])
+            is_last = is_newest and segment.last == max([other.last for other in in_timeline])
+            return _End(
+                base, description, Point(segment.last, last.digest), last.next_slice, segment.stored.modified_s, size, is_last
+            )
     return _End(
-        base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_newest and not listed
+        base,
+        description,
+        Point(base.at, description.digest),
+        description.next_slice,
+        description.created_ns / 1e9,
+        0,
+        is_newest and not in_timeline,
     )
 
 
 def keep_end(archive: Archive, group: int) -> None:
-    """List the latest state of a Raft group that no cluster continues as an earlier backup of each of its volumes."""
+    """Preserve the latest state of a Raft group that no cluster continues, by listing it as a backup of each volume."""
     if (end := _find_end(archive, group)) is not None:
         _list_end(archive, end)
 
 
 def _list_end(archive: Archive, end: _End) -> None:
-    """List the end of a timeline as an earlier backup of each of its volumes, so that it stays restorable. Repeatable."""
+    """List the end of a timeline as an earlier backup of each of its volumes, so that it stays restorable. Idempotent."""
     group, timeline, at = end.base.group, end.base.timeline, end.point.index
     latest, earlier = archive.volumes()
-    own = [one for one in latest if one.group == group]
-    done = {one.uuid for one in earlier if (one.group, one.timeline, one.at) == (group, timeline, at)}
-    last_numbers, time = {one.uuid: one.number for one in earlier}, retention.time_in_name(end.time_s)
-    for one in [one for one in own if one.uuid not in done]:
-        about = archive.intact_descriptions([one]).get(one) or archive.guess_description(one)
-        entry = Earlier(one.uuid, time, last_numbers.get(one.uuid, 0) + 1, group, timeline, at, end.next_slice)
-        about.MergeFrom(admin_pb2.Backup(group=group, name=entry.name, created_s=int(end.time_s), ends_timeline=True))
-        archive.add(entry, about)
-    archive.remove(own)  # the new timeline lists those that it has
+    own_volumes = [volume for volume in latest if volume.group == group]
+    already_listed = {backup.uuid for backup in earlier if (backup.group, backup.timeline, backup.at) == (group, timeline, at)}
+    last_numbers = {backup.uuid: backup.number for backup in earlier}
+    time = retention.time_in_name(end.time_s)
+    for volume in [volume for volume in own_volumes if volume.uuid not in already_listed]:
+        description = archive.intact_descriptions([volume]).get(volume) or archive.guess_description(volume)
+        entry = Earlier(volume.uuid, time, last_numbers.get(volume.uuid, 0) + 1, group, timeline, at, end.next_slice)
+        description.MergeFrom(admin_pb2.Backup(group=group, name=entry.name, created_s=int(end.time_s), ends_timeline=True))
+        archive.add(entry, description)
+    archive.remove(own_volumes)  # the new timeline lists its own volumes again
 
 
 def prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
@@ -671,13 +729,14 @@ def prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
     timeline.require_own()
     _, earlier = archive.volumes()
     bases = archive.bases(current.group)
-    if current in bases or (bases and not current.nonce):  # if the store has lost it, a restore needs the older ones
+    # If the store has lost the current base, prune nothing, because a restore needs the older ones.
+    if current in bases or (bases and not current.nonce):
         newest = current if current.nonce else bases[-1]
-        kept = retention.needed_bases(bases, newest, [*earlier, *unlisted])
-        if kept != bases:  # one of the others may stand in for a damaged one
+        keep = retention.needed_bases(bases, newest, [*earlier, *unlisted])
+        if keep != bases:  # before deleting any base, check whether it is the fallback for a damaged one
             usable = [base for base in bases if _is_usable(archive, base)]
-            kept += retention.needed_bases(usable, newest, [*earlier, *unlisted])
-        archive.remove_bases(current.group, kept)
+            keep += retention.needed_bases(usable, newest, [*earlier, *unlisted])
+        archive.remove_bases(current.group, keep)
 
 
 def _is_usable(archive: Archive, base: Base) -> bool:

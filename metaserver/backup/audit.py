@@ -1,7 +1,7 @@
 """Checks regularly that the store really holds what this leader has written, and repairs what it can.
 
 Each audit plans a restore of the latest state, and reads back some of its objects. The earlier backups and the volumes' entries
-take turns. So the cost depends on the size of the state, but not on the age of the archive.
+are checked in rotation. So the cost depends on the size of the state, but not on the age of the archive.
 
 A repair stays in its timeline, and removes no backup. So an administrator can still bring the lost objects back.
 """
@@ -25,7 +25,7 @@ _log = get_logger(__name__)
 
 #: The pause between two audits, and the time after which one is overdue. Together they stay below two minutes.
 INTERVAL_S: Final = 50.0
-#: What one audit covers at most: objects that it reads back, bases of earlier backups besides the newest, and volumes.
+#: The limits of one audit: objects that it reads back, bases of earlier backups besides the newest, and volumes.
 READS_MAX: Final = 32
 _OLDER_BASES_MAX: Final = 2
 _VOLUMES_MAX: Final = 4
@@ -34,14 +34,17 @@ _SOONER: Final = 5
 
 
 class ArchiveCheck:
-    """What the audits have found in one archive. `damage`: what the latest state lacks. `failure`: why that is not known.
-    `unusable`: the earlier backups that cannot be restored. Methods block, and raise ObjectStoreError."""
+    """The findings of the audits in one archive. Methods block, and raise ObjectStoreError.
+
+    `damage` describes what the latest state lacks, and `failure` why the last audit could not finish. `unusable` has the
+    earlier backups that cannot be restored.
+    """
 
     def __init__(self, archive: Archive) -> None:
         self.archive: Final = archive
         self.damage = self.failure = ""
         self.unusable: frozenset[Earlier] = frozenset()
-        self._intact: set[ObjectInfo] = set()  # an object that somebody overwrites gets another time, and is read again
+        self._intact: set[ObjectInfo] = set()  # an overwritten object gets a new time, so it is read again
         self._due_bases: list[Base] = []
         self._assessed: set[ObjectInfo] = set()  # the damaged objects that `unusable` takes into account
 
@@ -51,9 +54,9 @@ class ArchiveCheck:
         return self.archive.damaged != self._assessed
 
     def check_latest(self, base: Base, end: int) -> str:
-        """Say what keeps a restore from reaching the index `end`, from this base or a newer one; "" if nothing does."""
+        """Return why a restore from this base or a newer one cannot reach the index `end`, or "" if it can."""
         archive = self.archive
-        bases = [listed for listed in archive.bases(base.group) if listed.timeline == base.timeline and listed >= base]
+        bases = [other for other in archive.bases(base.group) if other.timeline == base.timeline and other >= base]
         if not bases:
             return f"the newest base of Raft group {base.group} is missing in {archive.store.url}"
         listing = ArchiveListing(archive.store.url, bases, reached=[(base.timeline, end)])
@@ -62,7 +65,8 @@ class ArchiveCheck:
             self._read_back({*parts, *[segment.stored for segment in plan.segments]})
         except (ArchiveDamaged, ObjectArchived) as damage:
             return str(damage)
-        return plan.missing if plan.end < end else ""  # a listing may show only some of the uploads that overlap with it
+        # A gap after `end` is not damage: a listing may show only some of the uploads that run concurrently with it.
+        return plan.missing if plan.end < end else ""
 
     def _read_back(self, objects: set[ObjectInfo]) -> None:
         """Read the newest of the objects that were not read before. Raises ArchiveDamaged."""
@@ -81,8 +85,11 @@ class ArchiveCheck:
             raise damage
 
     def check_earlier(self, backups: list[Earlier]) -> None:
-        """Check the backups without a base, those of the newest base, and those of the bases whose turn it is. After new
-        damage, check all."""
+        """Check some of the earlier backups, and update `unusable`.
+
+        Each call checks the backups that have no base, those of the newest base, and those of a few older bases in rotation.
+        After new damage, it checks all backups.
+        """
         damaged = set(self.archive.damaged)
         groups = inventory.by_base(self.archive.bases(), backups)
         bases = sorted(filter(None, groups), key=lambda base: -base.created_ns)
@@ -118,7 +125,7 @@ class Audits:
 
     @property
     def error(self) -> str:
-        """What the store lacks, or why that is not known."""
+        """A description of the archive's damage, or of why it cannot be checked; empty if there is no problem."""
         if (check := self._current()) is None:
             return ""
         if check.damage:
@@ -137,25 +144,26 @@ class Audits:
             await self.audit()
 
     async def audit(self) -> None:
-        """Check the archive once. This writes one base at most, even if the store loses all that it gets."""
+        """Check the archive once. This writes at most one base, even if the store keeps losing uploads."""
         timeline, check = self._archiver.timeline, self._current()
         if timeline is None or check is None or not self._archiver.is_on:
             return
-        # No timeout: a store that hangs would cost one more thread with each audit.
+        # Report a slow store instead of timing out. With a timeout, a hung store would leak one thread per audit.
         overdue = asyncio.get_running_loop().call_later(INTERVAL_S, setattr, check, "failure", "the store is too slow")
         try:
             damage = await self._find_damage(check, timeline)
             if await self._archiver.may_repair(timeline):
                 was_emptied = await self._archiver.replace_records(timeline)
                 await self._volumes.replace_entries(None if was_emptied else _VOLUMES_MAX)
-                if damage or check.has_new_damage:  # first, because after a repair no audit reads these objects again
+                # Record the damage before the repair, after which no audit reads these objects again.
+                if damage or check.has_new_damage:
                     await in_thread(timeline.archive.save_damaged, timeline.base.group)
                 if damage:
                     _log.error("the store has lost a part of the backups; writing a new base", why=damage)
                     await self._archiver.replace_base(INTERVAL_S)
                     damage = await self._find_damage(check, timeline)
             await in_thread(check.check_earlier, self._volumes.listed())
-            # Only now, or the status would be ok before it names the earlier backups that the damage has cost.
+            # Clear the damage only now, or the status would be ok before it lists the earlier backups that were lost.
             check.damage, check.failure = damage, ""
         except (*FAILURES, FsError, ReplicationError) as error:
             check.failure = str(error)
@@ -166,7 +174,8 @@ class Audits:
         """Check the latest state, and report any damage at once."""
         base = timeline.base
         damage = await in_thread(check.check_latest, base, timeline.end.index)
-        if self._archiver.timeline is not timeline or timeline.base != base:  # what it misses may have been pruned meanwhile
+        # If the base has changed meanwhile, the missing objects may only have been pruned.
+        if self._archiver.timeline is not timeline or timeline.base != base:
             return damage and check.damage
         check.damage = damage or check.damage
         return damage

@@ -1,7 +1,7 @@
 """Reads the listings from which restore_plan.py decides. All calls block, and raise ObjectStoreError.
 
 The log is listed last, so that a running cluster's new bases and backups are never ahead of it. It is listed only from the
-chosen base on, because the store keeps that of a week or more.
+chosen base on, because the store keeps a week or more of log.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ _NAMED_MAX: Final = 5
 
 
 def read_listing(archive: Archive, target: RecoveryTarget, backups: Iterable[Earlier] = ()) -> ArchiveListing:
-    """Read all that a plan needs, except the log. `backups`: earlier backups, which show how far the log once went."""
+    """Read everything that a plan needs, except the log. `backups` are earlier backups, which prove how far the log
+    once went.
+    """
     group, bases = target.group, archive.bases(target.group)
     reached = [(backup.timeline, backup.at) for backup in backups if backup.group == group]
     begun_ns = {}
@@ -28,13 +30,14 @@ def read_listing(archive: Archive, target: RecoveryTarget, backups: Iterable[Ear
         if timeline > bases[0 if target.until_ns else -1].timeline:
             with suppress(ArchiveDamaged):
                 begun_ns[timeline] = archive.describe_timeline(group, timeline).created_ns
-        if timeline > bases[-1].timeline and archive.writer(group, timeline):  # a writer names itself after the first base
+        # A writer registers only after its first base, so such a timeline was in use.
+        if timeline > bases[-1].timeline and archive.writer(group, timeline):
             reached.append((timeline, 0))
     return ArchiveListing(archive.store.url, bases, begun_ns, reached)
 
 
 def read_plan(archive: Archive, listing: ArchiveListing, target: RecoveryTarget, start: Base) -> RestorePlan:
-    """List the log behind a state, and plan the way from there. Objects that are known to be damaged count as missing."""
+    """List the log after `start`, and plan a restore from there. Objects that are known to be damaged count as missing."""
     segments = archive.segments(target.group, start, target.backup)
     intact = [segment for segment in segments if segment.stored not in archive.damaged]
     return plan_restore(replace(listing, segments=intact), target, start)
@@ -61,20 +64,23 @@ def by_base(bases: Collection[Base], backups: Iterable[Earlier]) -> dict[Base | 
 
 
 def unusable(archive: Archive, backups: Iterable[Earlier]) -> dict[Earlier, str]:
-    """Find the earlier backups whose base or log is incomplete, and say why. One that expires meanwhile may be among them."""
+    """Return the earlier backups whose base or log is incomplete, each with the reason.
+
+    A backup that expires during the call may be included.
+    """
     bases, reasons = archive.bases(), dict[Earlier, str]()
-    for sharing in by_base(bases, backups).values():
-        target = RecoveryTarget(sharing[-1].group, sharing[-1])
+    for same_base in by_base(bases, backups).values():
+        target = RecoveryTarget(same_base[-1].group, same_base[-1])
         listing = ArchiveListing(archive.store.url, [base for base in bases if base.group == target.group])
         try:
             plan, _ = dry_run(archive, listing, target)
-            reasons |= {backup: plan.missing for backup in sharing if backup.at > plan.end}
+            reasons |= {backup: plan.missing for backup in same_base if backup.at > plan.end}
         except ArchiveDamaged as damage:
-            reasons |= dict.fromkeys(sharing, str(damage))
+            reasons |= dict.fromkeys(same_base, str(damage))
     return reasons
 
 
 def unusable_text(backups: Collection[Earlier]) -> str:
-    """Tell the user about earlier backups that cannot be restored."""
+    """Return the message for users about earlier backups that cannot be restored."""
     names = ", ".join(f"{backup.name} of volume {backup.uuid}" for backup in sorted(backups)[:_NAMED_MAX])
     return f"the store lacks the metadata of {len(backups)} earlier backups; delete them: {names}"

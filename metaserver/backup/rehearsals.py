@@ -1,6 +1,6 @@
 """Runs `keelfs backup verify` for this Raft group on a schedule. The command records its result in the state.
 
-It is a process of its own, at a low priority, and works in the node's data directory.
+It runs in a separate process at low priority, and works in the node's data directory.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 
-#: The first rehearsal comes early, and so does the next one after an attempt without a result.
+#: The delay before the first rehearsal, and before a retry after an attempt without a result.
 SOON_S: Final = 600.0
 #: The pause after a rehearsal is at least this many times as long as the rehearsal.
 PAUSE_FACTOR: Final = 20
-#: The free space that a rehearsal needs, in sizes of the state: for the copy, its growth, and the files of fsck.
+#: The free space that a rehearsal needs, as a multiple of the state's size: for the copy, its growth, and the files of fsck.
 SPACE_FACTOR: Final = 2
 #: After a failure, the next rehearsal comes this many times sooner.
 _SOONER: Final = 8
@@ -29,7 +29,7 @@ DIRECTORY: Final = "rehearsal"
 
 
 class Rehearsals:
-    """Runs one leadership's rehearsals. `trouble`: why the last attempt has ended without a result."""
+    """Runs one leadership's rehearsals. `trouble` says why the last attempt ended without a result."""
 
     def __init__(self, resources: ServerResources, archiver: Archiver) -> None:
         self._resources = resources
@@ -63,9 +63,9 @@ class Rehearsals:
             environment = child_process.environment(config) | {"TMPDIR": str(directory.absolute())}
             async with child_process.running(command, env=environment, piped=True) as process:
                 code = await process.wait()  # its few lines of output fit into the pipes
-                said = await process.complaint()
+                error_line = await process.complaint()
         except OSError as error:
             return str(error)
         finally:
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
-        return said if code and backups.rehearsal(self._resources.store) == before else ""
+        return error_line if code and backups.rehearsal(self._resources.store) == before else ""

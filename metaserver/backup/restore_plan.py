@@ -1,11 +1,11 @@
-"""Chooses the base and the segments that lead to a wanted state, or says what is missing. Pure.
+"""Chooses the base and the segments that rebuild a target state, or reports what is missing. Does no I/O.
 
-Restores, rehearsals, `backup list` and the leader's audit all decide here. inventory.py reads the listings.
+Restores, rehearsals, `backup list` and the leader's audit all use this module. inventory.py reads the listings.
 
 Rules
  - A plan never leaves its timeline. An older base of that timeline may stand in for a damaged one.
  - Bases and earlier backups are published only after the log has reached them. So a log that ends before one has lost its end.
- - A later timeline that has left no trace but its record is that of a restore that never started, and does not count.
+ - A later timeline that has only its record comes from a restore that never started, and is ignored.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TICK_NS: Final = 10**6
 
 @dataclass(frozen=True, slots=True)
 class RecoveryTarget:
-    """A state of a Raft group: that of an earlier `backup`, that at the time of day `until_ns`, or else the latest."""
+    """The state of a Raft group to restore: an earlier `backup`, the state at the time of day `until_ns`, or the latest."""
 
     group: int
     backup: Earlier | None = None
@@ -45,8 +45,10 @@ class ArchiveListing:
 class RestorePlan(NamedTuple):
     """A base, and the segments that continue it up to the index `end`.
 
-    `missing`: why that is not the wanted state, or "". The names of segments have no times, so a restore to a time may still
-    reach its target before `end`. `unchanged_ns`: until when the state at `end` was the current one, if that is known."""
+    `missing` explains why the plan does not reach the target, and is "" if it does. Segment names have no times, so a restore
+    to a time may still reach its target before `end`. `unchanged_ns` is the time until which the state at `end` was current, or
+    0 if unknown.
+    """
 
     base: Base
     segments: list[ArchiveSegment]
@@ -56,7 +58,7 @@ class RestorePlan(NamedTuple):
 
 
 def plan_restore(listing: ArchiveListing, target: RecoveryTarget, start: Base | None = None) -> RestorePlan:
-    """Plan a restore. `start`: the state that it already has. Raises ArchiveDamaged if no base can be used."""
+    """Plan a restore. `start` is the state that it has already reached, if any. Raises ArchiveDamaged if no base is usable."""
     base, backup = start or choose_base(listing, target), target.backup
     log = [segment for segment in listing.segments if segment.timeline == base.timeline]
     segments = [segment for segment in chain(base.at, log) if backup is None or max(segment.after, base.at) < backup.at]
@@ -68,23 +70,23 @@ def plan_restore(listing: ArchiveListing, target: RecoveryTarget, start: Base | 
     if newest <= base.timeline or 0 < target.until_ns < replaced_ns:
         return plan
     if any(other.timeline > base.timeline for other in listing.bases):
-        why = f"the record of when timeline {base.timeline} of Raft group {base.group} was replaced is missing or damaged"
+        reason = f"the record of when timeline {base.timeline} of Raft group {base.group} was replaced is missing or damaged"
     else:
-        why = f"Raft group {base.group} has a newer log, in timeline {newest}, but no base"
-        why += ". If the cluster runs, it may still be writing that base; repeat the command later"
-    return plan._replace(missing=why, unchanged_ns=max(replaced_ns - TICK_NS, 0))
+        reason = f"Raft group {base.group} has a newer log, in timeline {newest}, but no base"
+        reason += ". If the cluster runs, it may still be writing that base; repeat the command later"
+    return plan._replace(missing=reason, unchanged_ns=max(replaced_ns - TICK_NS, 0))
 
 
 def choose_base(listing: ArchiveListing, target: RecoveryTarget) -> Base:
     """Choose the base of a plan, which does not depend on the segments. Raises ArchiveDamaged if none can be used."""
-    bases, why = listing.bases, f"{listing.url} has no state of Raft group {target.group}"
+    bases, reason = listing.bases, f"{listing.url} has no state of Raft group {target.group}"
     if (backup := target.backup) is not None:
         bases = [base for base in bases if base.timeline == backup.timeline and base.at <= backup.at]
-        why += " for this backup"
+        reason += " for this backup"
     elif target.until_ns:
-        bases = _bases_before(listing, target.until_ns, why)
+        bases = _bases_before(listing, target.until_ns, reason)
     if not bases:
-        raise ArchiveDamaged(why)
+        raise ArchiveDamaged(reason)
     for base in reversed(bases):
         if base.timeline == bases[-1].timeline and base not in listing.damage:
             return base
@@ -92,8 +94,11 @@ def choose_base(listing: ArchiveListing, target: RecoveryTarget) -> Base:
 
 
 def is_overtaken(bases: Sequence[Base], target: RecoveryTarget, state: Base) -> bool:
-    """Whether a running cluster, which has these bases now, has pruned the log that continues a state, or has replaced its
-    timeline. It keeps the log of a timeline from the first base on, and deletes a base before its log."""
+    """Whether a running cluster has pruned the log that continues `state`, or has replaced its timeline.
+
+    `bases` are the cluster's current bases. They are enough to tell, because a cluster keeps a timeline's log from its first
+    base on, and deletes a base before its log.
+    """
     remaining = [base for base in bases if base.timeline >= state.timeline]
     if remaining and (remaining[0].timeline, remaining[0].at) > (state.timeline, state.at):
         return True
@@ -102,8 +107,11 @@ def is_overtaken(bases: Sequence[Base], target: RecoveryTarget, state: Base) -> 
 
 
 def _bases_before(listing: ArchiveListing, until_ns: int, no_state: str) -> list[Base]:
-    """The bases from before a time. Raises ArchiveDamaged if there is none, or if another timeline had replaced theirs by then:
-    the wanted state is part of that one, whose bases of that time are deleted."""
+    """Return the bases that were created up to `until_ns`.
+
+    Raises ArchiveDamaged if there are none, or if their timeline had already been replaced at that time. The target state then
+    belongs to the newer timeline, whose bases from that time have been deleted.
+    """
     before = [base for base in listing.bases if base.created_ns <= until_ns]
     nearest = [base.created_ns + TICK_NS for base in listing.bases if not before or base > before[-1]][:1]
     if before:
@@ -112,8 +120,8 @@ def _bases_before(listing: ArchiveListing, until_ns: int, no_state: str) -> list
             return before
         nearest.insert(0, replaced_ns - TICK_NS)
     advice = " or ".join(f"--until '{time_text(time_ns)[:23]}'" for time_ns in nearest)
-    why = f"{no_state} as of {time_text(until_ns)[:23]} UTC"
-    raise ArchiveDamaged(f"{why}; for the nearest one, use {advice}" if advice else why)
+    reason = f"{no_state} as of {time_text(until_ns)[:23]} UTC"
+    raise ArchiveDamaged(f"{reason}; for the nearest one, use {advice}" if advice else reason)
 
 
 def _reached(listing: ArchiveListing) -> list[tuple[str, int]]:

@@ -1,4 +1,4 @@
-"""Decides which earlier backups expire, when a new base is due, and which bases must stay. Pure."""
+"""Decides which earlier backups expire, when a new base is due, and which bases must stay. Does no I/O."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from keelfs.metaserver.backup.archive import Base, Earlier
 DAILY_MAX: Final = 8
 #: A segment counts as at least this large, because a restore needs a request for each.
 SEGMENT_BYTES_MIN: Final = 16 << 10
-#: A shorter log is replayed in a few minutes at most.
+#: No new base is written for a shorter log, which takes at most a few minutes to replay.
 LOG_BYTES_MIN: Final = 8 << 20
 _DAY_S: Final = 86400
 
 
 class Kept(NamedTuple):
-    """An earlier backup. `time`: as `time_in_name` gives it. `age_s`: by the steady time; None if that is not known."""
+    """An earlier backup. `time` has the format of `time_in_name`. `age_s` is in steady time, and None if unknown."""
 
     number: int
     time: str
@@ -36,34 +36,42 @@ def covered_s(count: int, interval_s: int) -> int:
 
 
 def expired(backups: Sequence[Kept], count: int, interval_s: int) -> list[Kept]:
-    """The backups of a volume that must go. They come oldest first.
+    """Return those of a volume's backups that have expired. Both lists are ordered oldest first.
 
-    At most `count` stay. A third of these, up to DAILY_MAX, are the first ones of the last days (UTC), and the others the
-    newest. A volume that does not change gets no new backups, which would push the old ones out. So a backup also expires when
-    its successor is as old as the time that `count` backups are meant to cover.
+    At most `count` backups are kept. A third of them, up to DAILY_MAX, are the first backups of the most recent days (UTC), and
+    the rest are the newest backups. A volume that does not change gets no new backups to displace the old ones. So a backup
+    also expires when its successor is older than the time that `count` backups are meant to cover.
     """
     days = min(count // 3, DAILY_MAX)
-    firsts = {one.time[:8]: one for one in reversed(backups)}
-    daily = sorted(firsts.values())[-days:] if days else []
-    surplus = [one for one in backups if one not in daily][: max(len(backups) - count, 0)]
-    old = [at for at, one in enumerate(backups) if interval_s and (one.age_s or 0) > covered_s(count, interval_s)]
+    first_of_day = {backup.time[:8]: backup for backup in reversed(backups)}
+    daily = sorted(first_of_day.values())[-days:] if days else []
+    surplus = [backup for backup in backups if backup not in daily][: max(len(backups) - count, 0)]
+    old = [
+        position for position, backup in enumerate(backups) if interval_s and (backup.age_s or 0) > covered_s(count, interval_s)
+    ]
     # The newest of the old ones stays: the volume was in that state until the next backup.
-    return sorted({*surplus, *backups[: max(old, default=0)]}, key=lambda one: one.number)
+    return sorted({*surplus, *backups[: max(old, default=0)]}, key=lambda backup: backup.number)
 
 
 def is_base_due(base_bytes: int, log_bytes: int) -> bool:
-    """Whether the log behind the newest base is long enough for another one. The sizes are those in the store. So bases cost a
-    constant share of each change, and a restore takes a time in proportion to the state."""
+    """Whether the log after the newest base is long enough for a new base. Both sizes are as stored.
+
+    With this rule, bases add a constant amortized cost to each change, and the time of a restore is proportional to the size of
+    the state.
+    """
     return log_bytes >= max(base_bytes // 2, LOG_BYTES_MIN)
 
 
 def base_for(bases: Iterable[Base], backup: Earlier) -> Base | None:
-    """The base from which the log leads to a backup."""
-    return max([one for one in bases if one[:2] == (backup.group, backup.timeline) and one.at <= backup.at], default=None)
+    """Return the newest base from which a backup can be rebuilt, or None."""
+    return max([base for base in bases if base[:2] == (backup.group, backup.timeline) and base.at <= backup.at], default=None)
 
 
 def needed_bases(bases: Sequence[Base], current: Base, backups: Iterable[Earlier]) -> list[Base]:
-    """The bases of one Raft group that must stay: those of the backups, the current one, and the one before it on its timeline.
-    A restore uses that if the current one is damaged, and may be reading it now."""
-    before = [one for one in bases if one.timeline == current.timeline and one < current][-1:]
-    return sorted({current, *before, *filter(None, [base_for(bases, one) for one in backups])})
+    """Return the bases of one Raft group that must be kept.
+
+    These are the bases of the backups, the current base, and its predecessor on the same timeline. A restore falls back to the
+    predecessor if the current base is damaged, and may be reading it now.
+    """
+    previous = [base for base in bases if base.timeline == current.timeline and base < current][-1:]
+    return sorted({current, *previous, *filter(None, [base_for(bases, backup) for backup in backups])})

@@ -6,8 +6,8 @@ Rules
  - A backup is listed only after the archive has its snapshot, and loses its snapshot only after it is no longer listed.
  - The store says what must be kept. After the state has gone back in time, the store lists backups of which the state has no
    snapshot. Until they expire, the volume deletes none of the slices that existed then (`kept_below`).
- - A snapshot that no listed backup has is deleted, at once unless a former archive may still list it.
- - A volume that has not changed gets no new backup, and a damaged one keeps all that it has.
+ - A snapshot without a listed backup is deleted at once, unless a former archive may still list it.
+ - A volume that has not changed gets no new backup, and a damaged one keeps all its backups.
 """
 
 from __future__ import annotations
@@ -53,16 +53,20 @@ _Entry = Latest | Earlier
 
 #: The longest time between two rounds through all volumes.
 ROUND_S: Final = 60.0
-#: For so long a call of the admin port waits for the archive, unless its caller has asked for a backup.
+#: How long an admin call waits for the archive, unless its caller has asked for a backup.
 WAIT_S: Final = 10.0
 #: Greater than all slice numbers.
 EVERYTHING: Final = (1 << 64) - 1
-#: Directory entries that are read to find what a backup leaves out. One directory may take a quarter.
+#: How many directory entries are read to find the trees that a backup leaves out. At most a quarter come from one directory.
 _SEARCHED_MAX: Final = 2000
 
 
 class BackupPlan(NamedTuple):
-    """What backups need of a volume's settings. `prefixes`: below which the volume owns objects in its store."""
+    """The settings of a volume that concern backups.
+
+    `kept` is the number of earlier backups to keep. `prefixes` are the key prefixes of the objects that the volume owns in its
+    store.
+    """
 
     uuid: str
     interval_s: int
@@ -72,7 +76,7 @@ class BackupPlan(NamedTuple):
 
 
 class _Listed(NamedTuple):
-    """What the archive lists of a volume. The earlier backups come oldest first."""
+    """A volume's entries in the archive. The earlier backups come oldest first."""
 
     latest: list[Latest]
     earlier: list[Earlier]
@@ -82,16 +86,18 @@ class _Listed(NamedTuple):
 def plan_of(volume: Volume) -> BackupPlan:
     """Extract the plan from a volume's settings. Raises CorruptState."""
     try:
-        found = json.loads(volume.settings_json)
-        adopted = [one["prefix"] for one in found.get("origins", {}).values() if one["owned"]]
-        interval_s, kept = found.get("backup_interval_s", 3600), max(found.get("backup_count", 24), 1)
-        return BackupPlan(found["uuid"], interval_s, kept, found["store"], (found.get("prefix", volume.name), *adopted))
+        settings = json.loads(volume.settings_json)
+        adopted = [origin["prefix"] for origin in settings.get("origins", {}).values() if origin["owned"]]
+        interval_s, count = settings.get("backup_interval_s", 3600), max(settings.get("backup_count", 24), 1)
+        return BackupPlan(
+            settings["uuid"], interval_s, count, settings["store"], (settings.get("prefix", volume.name), *adopted)
+        )
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise CorruptState(f"the settings of volume {volume.name} cannot be read: {error!r}") from error
 
 
 class _Unlisted(NamedTuple):
-    """A backup that has its snapshot, and is not listed yet. `archive`: the ID of the archive that is to list it."""
+    """A backup whose snapshot exists, but which is not listed yet. `archive` is the ID of the archive that will list it."""
 
     archive: str
     entry: Earlier
@@ -99,7 +105,7 @@ class _Unlisted(NamedTuple):
 
 
 class VolumeBackups:
-    """Makes the volumes' backups during one leadership. `errors`: why the last backup has failed, by volume."""
+    """Makes the volumes' backups during one leadership. `errors` has the reason for each volume whose last backup failed."""
 
     def __init__(self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable) -> None:
         self._resources = resources
@@ -107,12 +113,12 @@ class VolumeBackups:
         self._archiver = archiver
         self._writes = writes
         self._leases = leases
-        self._working = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._volumes_changed = asyncio.Event()
-        self._read_from: tuple[Archive, str] | None = None  # the archive and the timeline of `_listed`
+        self._read_from: tuple[Archive, str] | None = None  # the archive and the timeline from which `_listed` was read
         self._listed: dict[str, _Listed] = {}  # this group's volumes, by uuid
         self._unlisted: dict[int, list[_Unlisted]] = {}  # by volume
-        self._snapshot_index = 0  # of the entry that has created the last backup's snapshot
+        self._snapshot_index = 0  # the log index at which the last backup's snapshot was created
         self._being_destroyed: set[int] = set()
         self._unaudited: list[int] = []  # the volumes whose entries are checked next
         self.errors: dict[int, str] = {}
@@ -140,16 +146,20 @@ class VolumeBackups:
     # --- for the rest of the leader ---
 
     def kept_below(self, number: int) -> int:
-        """The number below which the volume must delete no slice (garbage.is_kept). EVERYTHING until the archive is read."""
+        """Return the slice number below which the volume `number` must not delete anything (garbage.is_kept).
+
+        This is EVERYTHING until the archive has been read.
+        """
         if not self._archiver.is_on:
             return 0
         try:
             volume = reads.volume(self._txn, number)
             is_read = self._is_read(self._archiver.timeline or self._archiver.stalled)
-            listed = self._listed.get(plan_of(volume).uuid) if is_read else None
-            if listed is not None:
+            entries = self._listed.get(plan_of(volume).uuid) if is_read else None
+            if entries is not None:
                 return max(
-                    [one.next_slice for one in listed.earlier if not snapshot_of(self._txn, volume, one.name)], default=0
+                    [backup.next_slice for backup in entries.earlier if not snapshot_of(self._txn, volume, backup.name)],
+                    default=0,
                 )
         except (FsError, CorruptState):
             pass
@@ -172,29 +182,37 @@ class VolumeBackups:
 
     def newest(self, volume: Volume) -> Snapshot | None:
         """The snapshot of the volume's last listed backup. Raises CorruptState."""
-        if (listed := self._listed.get(plan_of(volume).uuid)) is not None:
-            return next(filter(None, (snapshot_of(self._txn, volume, one.name) for one in reversed(listed.earlier))), None)
+        if (entries := self._listed.get(plan_of(volume).uuid)) is not None:
+            return next(
+                filter(None, (snapshot_of(self._txn, volume, backup.name) for backup in reversed(entries.earlier))), None
+            )
         return next(self._snapshots(volume), None)
 
     def listed(self) -> list[Earlier]:
         """The earlier backups of this group's volumes."""
-        return [backup for listed in self._listed.values() for backup in listed.earlier]
+        return [backup for entries in self._listed.values() for backup in entries.earlier]
 
     def is_listed(self, backup: Earlier) -> bool:
         return backup.uuid in self._listed and backup in self._listed[backup.uuid].earlier
 
     async def replace_entries(self, count: int | None) -> None:
-        """Write the entries again that the store has lost, for the next `count` volumes or for all. Otherwise no command would
-        find these backups, and the next leader would delete their snapshots. Raises FsError, CorruptState."""
+        """Rewrite the entries that the store has lost, for the next `count` volumes, or for all if it is None.
+
+        Otherwise no command would find these backups, and the next leader would delete their snapshots. Raises FsError,
+        CorruptState.
+        """
         if count is None or not self._unaudited:
             self._unaudited = [volume.id async for volume in paced(self._own_volumes())]
         for number in self._unaudited[:count]:
             async with self._listing() as timeline:
-                if self._is_own(number) and await self._read_if_own(timeline, volume := reads.volume(self._txn, number)):
-                    about = self._about(volume)
-                    latest, earlier = self._listed[about.uuid]
+                if not self._is_own(number):
+                    continue
+                volume = reads.volume(self._txn, number)
+                if await self._read_if_own(timeline, volume):
+                    description = self._describe(volume)
+                    latest, earlier = self._listed[description.uuid]
                     with_data = [backup for backup in earlier if snapshot_of(self._txn, volume, backup.name)]
-                    await in_thread(_replace_entries, timeline.archive, _Listed(latest, with_data), about)
+                    await in_thread(_replace_entries, timeline.archive, _Listed(latest, with_data), description)
         del self._unaudited[:count]
 
     async def back_up(self, volume: Volume) -> admin_pb2.Backup:
@@ -202,29 +220,35 @@ class VolumeBackups:
         await self._archiver.flush()
         async with self._listing(of=volume) as timeline:
             await self._list_latest(timeline, volume)
-            made = await self._create_snapshot(timeline, volume)
+            backup = await self._create_snapshot(timeline, volume)
         await self._archiver.flush()
         async with self._listing(of=volume) as timeline:
             await self._reconcile(timeline, volume)
-            if made.entry not in self._listed[made.entry.uuid].earlier:
-                raise FsError(errno.EBUSY, "the backups have begun anew meanwhile, or a newer one has replaced it; try again")
+            if backup.entry not in self._listed[backup.entry.uuid].earlier:
+                message = "the backups have started over meanwhile, or a newer backup has replaced this one; try again"
+                raise FsError(errno.EBUSY, message)
         self.errors.pop(volume.id, None)
-        return made.about
+        return backup.about
 
     async def delete(self, uuid: str, name: str) -> bool:
-        """Delete an earlier backup of any volume, and its snapshot, which may be all that is left of a former archive's backup.
-        Returns whether this group had that snapshot. Raises FsError, ReplicationError."""
-        volume = next((one for one in self._own_volumes() if plan_of(one).uuid == uuid), None)
+        """Delete an earlier backup of any volume, and its snapshot. For a backup of a former archive, only the snapshot may
+        exist.
+
+        Returns whether this group had that snapshot. Raises FsError, ReplicationError.
+        """
+        volume = next((candidate for candidate in self._own_volumes() if plan_of(candidate).uuid == uuid), None)
         if self._is_off():
             return volume is not None and await self._delete_snapshot(volume, name)
         async with self._listing(WAIT_S, adds=False) as timeline:
             await in_thread(timeline.require_own)
-            _, listed = await in_thread(timeline.archive.volumes, uuid)
-            await in_thread(timeline.archive.remove, [one for one in listed if one.name == name])
+            _, earlier = await in_thread(timeline.archive.volumes, uuid)
+            await in_thread(timeline.archive.remove, [backup for backup in earlier if backup.name == name])
             if volume is None or not self._is_own(volume.id):
                 return False
             await self._read(timeline.archive, uuid)
-            self._forget_unlisted(volume.id, [made for made in self._unlisted.get(volume.id, ()) if made.entry.name == name])
+            self._forget_unlisted(
+                volume.id, [backup for backup in self._unlisted.get(volume.id, ()) if backup.entry.name == name]
+            )
             return await self._delete_snapshot(volume, name)
 
     @contextlib.asynccontextmanager
@@ -240,8 +264,8 @@ class VolumeBackups:
                     latest, earlier = await in_thread(timeline.archive.volumes, uuid)
                     self._listed.pop(uuid, None)
                     self._forget_unlisted(volume.id)
-                    listed: list[_Entry] = [*latest, *earlier]
-                    await in_thread(timeline.archive.remove, listed)
+                    entries: list[_Entry] = [*latest, *earlier]
+                    await in_thread(timeline.archive.remove, entries)
             yield
             with contextlib.suppress(FsError, CorruptState):  # the caller deletes the objects next
                 await self._archiver.wait_until_deletable(plan_of(volume).store, WAIT_S)
@@ -252,21 +276,24 @@ class VolumeBackups:
     # --- rounds ---
 
     async def run(self) -> None:
-        """Keep the archive's list of volumes true, and make the backups that are due, until cancelled."""
+        """Keep the archive's list of volumes current, and make the backups that are due, until cancelled."""
         while True:
             self._volumes_changed.clear()
             began_s, wait_s = self._resources.clock(), ROUND_S
-            volumes = [one async for one in paced(self._own_volumes())] if self._archiver.is_on or self._is_off() else []
+            volumes = [volume async for volume in paced(self._own_volumes())] if self._archiver.is_on or self._is_off() else []
             try:
                 self.errors = await (self._round(volumes) if self._archiver.is_on else self._round_while_off(volumes))
-                wait_s = min([ROUND_S, *filter(None, [plan_of(one).interval_s for one in volumes])])
+                wait_s = min([ROUND_S, *filter(None, [plan_of(volume).interval_s for volume in volumes])])
             except (FsError, ReplicationError) as error:
-                self.errors = {} if self._archiver.error else dict.fromkeys([one.id for one in volumes], _why(error))
+                self.errors = (
+                    {} if self._archiver.error else dict.fromkeys([volume.id for volume in volumes], _error_text(error))
+                )
                 wait_s = INTERVAL_S
                 if self._archiver.stalled is not None:
                     with contextlib.suppress(FsError, ReplicationError):  # the status already says that the backups fail
                         await self._round_while_full(volumes)
-            await asyncio.sleep(min(self._resources.clock() - began_s, wait_s))  # thousands of volumes may be created in a row
+            # Limit the rate of rounds, because thousands of volumes may be created in a row.
+            await asyncio.sleep(min(self._resources.clock() - began_s, wait_s))
             await wait_at_most(self._volumes_changed, wait_s)
 
     def _is_off(self) -> bool:
@@ -279,9 +306,9 @@ class VolumeBackups:
         errors: dict[int, str] = {}
         await self._archiver.flush()
         async with self._listing():
-            for uuid in self._listed.keys() - {plan_of(one).uuid for one in volumes}:
-                del self._listed[uuid]  # another group may add backups before it comes back
-            for number in [one for one in self._unlisted if not self._is_own(one)]:
+            for uuid in self._listed.keys() - {plan_of(volume).uuid for volume in volumes}:
+                del self._listed[uuid]  # if the volume has moved, another group may add backups before it returns
+            for number in [volume_id for volume_id in self._unlisted if not self._is_own(volume_id)]:
                 self._forget_unlisted(number)
         async for volume in paced(volumes):
             async with self._listing() as timeline, self._recording_error(errors, volume):
@@ -298,8 +325,10 @@ class VolumeBackups:
         return errors
 
     async def _round_while_full(self, volumes: list[Volume]) -> None:
-        """Do the part of a round that frees space. A backup that could not be listed is given up, because its snapshot keeps
-        data, and nobody can delete it."""
+        """Run only the part of a round that frees space, because the archive's store is full.
+
+        A backup that could not be listed is abandoned, because its snapshot keeps data, and no command could delete it.
+        """
         async for volume in paced(volumes):
             async with self._listing(adds=False) as timeline, self._recording_error({}, volume):
                 if await self._read_if_own(timeline, volume) and self._archiver.stalled is not None:
@@ -317,17 +346,17 @@ class VolumeBackups:
 
     @contextlib.asynccontextmanager
     async def _recording_error(self, errors: dict[int, str], volume: Volume) -> AsyncIterator[None]:
-        """Record a refusal or damage, which concern one volume. A failure of the store passes, and ends the round."""
+        """Record errors that concern only this volume in `errors`. A failure of the store propagates, and ends the round."""
         try:
             yield
         except (FsError, CorruptState) as error:
-            errors[volume.id] = _why(error)
+            errors[volume.id] = _error_text(error)
 
     def _own_volumes(self) -> Iterator[Volume]:
-        return (one for one in list(reads.volumes(self._txn)) if self._is_own(one.id))
+        return (volume for volume in list(reads.volumes(self._txn)) if self._is_own(volume.id))
 
     def _is_own(self, number: int) -> bool:
-        """Whether this leader makes the volume's backups now. Not with a damaged record, which fsck reports."""
+        """Whether this leader currently backs up the volume. False if its record is damaged, which fsck reports."""
         try:
             volume = reads.volume(self._txn, number)
             is_here = not moves.is_frozen(self._txn, number) and not catalog.is_outdated(self._txn, number)
@@ -341,14 +370,18 @@ class VolumeBackups:
     async def _listing(
         self, limit_s: float | None = None, *, of: Volume | None = None, adds: bool = True
     ) -> AsyncIterator[Timeline]:
-        """Lock `_listed`, and read it if the timeline is new. `of`: a volume that must be this leader's. Without `adds`,
-        a stalled timeline will do. Turns the failures of the store into FsError."""
+        """Lock `_listed`, reload it if the timeline has changed, and yield the timeline.
+
+        If `of` is given, this leader must be the one that backs up that volume. If `adds` is false, the caller only reads and
+        deletes, so a stalled timeline is acceptable. Failures of the store are raised as FsError.
+        """
         try:
-            async with asyncio.timeout(limit_s), self._working:
-                timeline = self._archiver.timeline or (None if adds else self._archiver.stalled) or await self._archiver.flush()
+            async with asyncio.timeout(limit_s), self._lock:
+                stalled = None if adds else self._archiver.stalled
+                timeline = self._archiver.timeline or stalled or await self._archiver.flush()
                 if not self._is_read(timeline):
                     latest, earlier = await in_thread(timeline.archive.volumes, "")
-                    self._listed = _by_volume([plan_of(one).uuid for one in self._own_volumes()], latest, earlier)
+                    self._listed = _by_volume([plan_of(volume).uuid for volume in self._own_volumes()], latest, earlier)
                     self._read_from = timeline.archive, timeline.base.timeline
                 if of is not None and not await self._read_if_own(timeline, of):
                     raise FsError(errno.EBUSY, f"volume {of.name!r} is being loaded, moved or destroyed; try again after that")
@@ -362,7 +395,7 @@ class VolumeBackups:
         return timeline is not None and self._read_from == (timeline.archive, timeline.base.timeline)
 
     async def _read_if_own(self, timeline: Timeline, volume: Volume) -> bool:
-        """Read the volume's entries into `_listed`, unless they are there. Returns False if it is no longer this leader's."""
+        """Load the volume's entries into `_listed` if necessary. Returns whether this leader still backs up the volume."""
         if self._is_own(volume.id) and plan_of(volume).uuid not in self._listed:
             await self._read(timeline.archive, plan_of(volume).uuid)
         return self._is_own(volume.id)
@@ -373,26 +406,29 @@ class VolumeBackups:
     async def _update(
         self, timeline: Timeline, uuid: str, added: dict[_Entry, admin_pb2.Backup], removed: list[_Entry]
     ) -> None:
-        """Change what the archive lists of a volume. After a failure that is unknown, until it is read again."""
+        """Add and remove entries of a volume in the archive.
+
+        After a failure, the volume is missing from `_listed`, so that its entries are read again.
+        """
         await in_thread(timeline.require_own)  # a cluster that was replaced a moment ago must leave its successor's list alone
         archive, before = timeline.archive, self._listed.pop(uuid)
-        for entry, about in added.items():
-            await in_thread(archive.add, entry, about)
+        for entry, description in added.items():
+            await in_thread(archive.add, entry, description)
         await in_thread(archive.remove, removed)
-        after = [one for one in (*before.latest, *before.earlier, *added) if one not in removed]
+        after = [entry for entry in (*before.latest, *before.earlier, *added) if entry not in removed]
         self._listed[uuid] = _Listed(
-            [one for one in after if isinstance(one, Latest)], [one for one in after if isinstance(one, Earlier)]
+            [entry for entry in after if isinstance(entry, Latest)], [entry for entry in after if isinstance(entry, Earlier)]
         )
 
     async def _list_latest(self, timeline: Timeline, volume: Volume) -> None:
-        """List the volume as part of this group's latest state. The archive must have its creation."""
-        about = self._about(volume)
-        wanted, listed = Latest.of(about), self._listed[about.uuid].latest
-        if listed != [wanted]:
-            added: dict[_Entry, admin_pb2.Backup] = {} if wanted in listed else {wanted: about}
-            await self._update(timeline, about.uuid, added, [one for one in listed if one != wanted])
+        """List the volume as part of this group's latest state. The volume's creation must already be archived."""
+        description = self._describe(volume)
+        expected, entries = Latest.of(description), self._listed[description.uuid].latest
+        if entries != [expected]:
+            added: dict[_Entry, admin_pb2.Backup] = {} if expected in entries else {expected: description}
+            await self._update(timeline, description.uuid, added, [entry for entry in entries if entry != expected])
 
-    def _about(self, volume: Volume) -> admin_pb2.Backup:
+    def _describe(self, volume: Volume) -> admin_pb2.Backup:
         plan = plan_of(volume)
         return admin_pb2.Backup(
             volume=volume.name, uuid=plan.uuid, group=self._resources.config.group, store=plan.store, prefixes=plan.prefixes
@@ -408,82 +444,89 @@ class VolumeBackups:
             return abs(self._resources.time.wall_ns() - volume.created_ns) >= plan.interval_s * 10**9
         if self._writes.now_ns - last.steady_ns < plan.interval_s * 10**9:
             return False
-        # The backups of another timeline expire only behind a newer one.
+        # If the newest listed backup is from another timeline, back up even an unchanged volume: such a backup expires only
+        # once it has a successor.
         return last.name != _snapshot_name(self._listed[plan.uuid].earlier[-1].name) or _has_changed(self._txn, last)
 
     def _snapshots(self, volume: Volume) -> Iterator[Snapshot]:
         """The snapshots of the volume's backups, the newest first."""
-        found = list(snapshots.numbers(self._txn, volume.id, volume.root, Scope.BACKUP))
-        return (snapshots.known(self._txn, volume.id, number) for number in found)
+        snapshot_numbers = list(snapshots.numbers(self._txn, volume.id, volume.root, Scope.BACKUP))
+        return (snapshots.known(self._txn, volume.id, number) for number in snapshot_numbers)
 
     async def _create_snapshot(self, timeline: Timeline, volume: Volume) -> _Unlisted:
-        """Create the snapshot of a new backup. It has everything that mounts had answered under leases."""
+        """Create the snapshot of a new backup. It includes all changes that leaseholders have acknowledged to programs."""
         await self._leases.reported(volume.id)
-        about, now_s = self._about(volume), self._resources.time.wall_ns() // 10**9
-        others = [*self._listed[about.uuid].earlier, *[one.entry for one in self._unlisted.get(volume.id, ())]]
-        number, base = max([one.number for one in others], default=0) + 1, timeline.base
-        entry = Earlier(about.uuid, retention.time_in_name(now_s), number, base.group, base.timeline, 0, 0)
-        while snapshot_of(self._txn, volume, entry.name):  # a former archive's, of the same second
+        description, now_s = self._describe(volume), self._resources.time.wall_ns() // 10**9
+        others = [*self._listed[description.uuid].earlier, *[backup.entry for backup in self._unlisted.get(volume.id, ())]]
+        number, base = max([backup.number for backup in others], default=0) + 1, timeline.base
+        entry = Earlier(description.uuid, retention.time_in_name(now_s), number, base.group, base.timeline, 0, 0)
+        # A backup of a former archive from the same second may have this name.
+        while snapshot_of(self._txn, volume, entry.name):
             entry = entry._replace(number=entry.number + 1)
         create = ops.CreateSnapshot(volume.root, _snapshot_name(entry.name), ops.ROOT, b"/", Scope.BACKUP)
         require_success(await self._writes.call(create))
         entry = entry._replace(at=self._snapshot_index, next_slice=numbers.counter(self._txn, keys.NEXT_SLICE))
-        about.name, about.created_s = entry.name, now_s
-        about.files, about.bytes = _backed_up(self._txn, volume.root)
-        self._unlisted.setdefault(volume.id, []).append(made := _Unlisted(timeline.archive.id, entry, about))
+        description.name, description.created_s = entry.name, now_s
+        description.files, description.bytes = _backed_up(self._txn, volume.root)
+        unlisted = _Unlisted(timeline.archive.id, entry, description)
+        self._unlisted.setdefault(volume.id, []).append(unlisted)
         self._archiver.unlisted.add(entry)
-        return made
+        return unlisted
 
     def _forget_unlisted(self, volume: int, chosen: list[_Unlisted] | None = None) -> None:
-        """Forget these backups of a volume, or all that are not listed yet."""
+        """Forget the `chosen` unlisted backups of a volume, or all of them if that is None."""
         before = self._unlisted.pop(volume, [])
-        self._archiver.unlisted.difference_update([one.entry for one in before if chosen is None or one in chosen])
-        if rest := [one for one in before if chosen is not None and one not in chosen]:
+        self._archiver.unlisted.difference_update([backup.entry for backup in before if chosen is None or backup in chosen])
+        if rest := [backup for backup in before if chosen is not None and backup not in chosen]:
             self._unlisted[volume] = rest
 
     async def _reconcile(self, timeline: Timeline, volume: Volume) -> None:
         """Make the archive's list and the snapshots agree: list the new backups, remove the expired ones, and delete the
         snapshots that no backup has."""
-        plan, here = plan_of(volume), (timeline.archive.id, timeline.base.timeline)
-        for made in [one for one in self._unlisted.get(volume.id, ()) if self._archiver.has(one.entry.at)]:
-            if (made.archive, made.entry.timeline) == here and made.entry not in self._listed[plan.uuid].earlier:
-                await self._update(timeline, plan.uuid, {made.entry: made.about}, [])
-            self._forget_unlisted(volume.id, [made])
+        plan, current = plan_of(volume), (timeline.archive.id, timeline.base.timeline)
+        for unlisted in [backup for backup in self._unlisted.get(volume.id, ()) if self._archiver.has(backup.entry.at)]:
+            if (unlisted.archive, unlisted.entry.timeline) == current and unlisted.entry not in self._listed[plan.uuid].earlier:
+                await self._update(timeline, plan.uuid, {unlisted.entry: unlisted.about}, [])
+            self._forget_unlisted(volume.id, [unlisted])
         if quarantine.find(self._txn, volume.id) is not None:
             return
-        listed = {self._kept(volume, one): one for one in self._listed[plan.uuid].earlier}
-        if expired := [listed.pop(old) for old in retention.expired(list(listed), plan.kept, plan.interval_s)]:
+        entries = {self._with_age(volume, backup): backup for backup in self._listed[plan.uuid].earlier}
+        if expired := [entries.pop(old) for old in retention.expired(list(entries), plan.kept, plan.interval_s)]:
             await self._update(timeline, plan.uuid, {}, [*expired])
         for old in expired:
             await self._delete_snapshot(volume, old.name)
-        wanted = {one.name for one in (*listed.values(), *[made.entry for made in self._unlisted.get(volume.id, ())])}
+        keep = {
+            backup.name for backup in (*entries.values(), *[unlisted.entry for unlisted in self._unlisted.get(volume.id, ())])
+        }
         settings = backups.settings(self._txn) or backups.BackupSettings()
-        await self._drop_snapshots(volume, wanted, settings.since_s if settings.archive == timeline.archive.id else math.inf)
+        await self._drop_snapshots(volume, keep, settings.since_s if settings.archive == timeline.archive.id else math.inf)
 
-    def _kept(self, volume: Volume, backup: Earlier) -> Kept:
-        one = snapshot_of(self._txn, volume, backup.name)
-        return Kept(backup.number, backup.time, None if one is None else (self._writes.now_ns - one.steady_ns) / 1e9)
+    def _with_age(self, volume: Volume, backup: Earlier) -> Kept:
+        snapshot = snapshot_of(self._txn, volume, backup.name)
+        return Kept(backup.number, backup.time, None if snapshot is None else (self._writes.now_ns - snapshot.steady_ns) / 1e9)
 
-    async def _drop_snapshots(self, volume: Volume, wanted: set[str], since_s: float) -> None:
-        """Delete the snapshots of all but these backups. Those from before `since_s` are a former archive's, and stay for as
-        long as its backups were meant to."""
-        plan, names = plan_of(volume), set(map(_snapshot_name, wanted))
-        for one in list(self._snapshots(volume)):
-            is_old = (self._writes.now_ns - one.steady_ns) / 1e9 > retention.covered_s(plan.kept, plan.interval_s)
-            if one.name not in names and (is_old or one.created_ns // 10**9 > since_s):
-                require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
+    async def _drop_snapshots(self, volume: Volume, keep: set[str], since_s: float) -> None:
+        """Delete the snapshots of all backups whose names are not in `keep`.
+
+        Snapshots from before `since_s` belong to a former archive, and are kept until its backups would have expired.
+        """
+        plan, names = plan_of(volume), set(map(_snapshot_name, keep))
+        for snapshot in list(self._snapshots(volume)):
+            is_old = (self._writes.now_ns - snapshot.steady_ns) / 1e9 > retention.covered_s(plan.kept, plan.interval_s)
+            if snapshot.name not in names and (is_old or snapshot.created_ns // 10**9 > since_s):
+                require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, snapshot.number, ops.ROOT)))
 
     async def _delete_snapshot(self, volume: Volume, backup: str) -> bool:
-        if (one := snapshot_of(self._txn, volume, backup)) is not None:
-            require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
-        return one is not None
+        if (snapshot := snapshot_of(self._txn, volume, backup)) is not None:
+            require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, snapshot.number, ops.ROOT)))
+        return snapshot is not None
 
 
-def _replace_entries(archive: Archive, wanted: _Listed, about: admin_pb2.Backup) -> None:
-    if (latest := Latest.of(about)) in wanted.latest and not archive.intact_descriptions([latest]):
-        archive.add(latest, about)
-    for backup in set(wanted.earlier) - set(archive.volumes(about.uuid)[1]):
-        archive.add(backup, description_from(backup, about))
+def _replace_entries(archive: Archive, expected: _Listed, description: admin_pb2.Backup) -> None:
+    if (latest := Latest.of(description)) in expected.latest and not archive.intact_descriptions([latest]):
+        archive.add(latest, description)
+    for backup in set(expected.earlier) - set(archive.volumes(description.uuid)[1]):
+        archive.add(backup, description_from(backup, description))
 
 
 def _snapshot_name(backup: str) -> bytes:
@@ -492,16 +535,19 @@ def _snapshot_name(backup: str) -> bytes:
 
 def snapshot_of(txn: ReadTxn, volume: Volume, backup: str) -> Snapshot | None:
     """Find the snapshot that keeps the data of the earlier backup with this name."""
-    one = snapshots.by_name(txn, volume.id, volume.root, _snapshot_name(backup)[:256])
-    return one if one is not None and one.scope is Scope.BACKUP else None
+    snapshot = snapshots.by_name(txn, volume.id, volume.root, _snapshot_name(backup)[:256])
+    return snapshot if snapshot is not None and snapshot.scope is Scope.BACKUP else None
 
 
 def _backed_up(txn: ReadTxn, root: int) -> tuple[int, int]:
-    """Count the files and bytes that a new backup keeps. No index lists the directories that it leaves out, so this searches
-    the largest ones first. The search is bounded, and what it misses counts as kept."""
-    whole = quotas.of_directory(txn, root)
-    files, size, entries_left = whole.files, whole.bytes, _SEARCHED_MAX
-    pending = [(0, root, whole)]
+    """Count the files and bytes that a new backup keeps.
+
+    There is no index of the directories that it leaves out, so this searches for them, largest directories first. The search is
+    bounded, and anything that it misses counts as kept.
+    """
+    root_account = quotas.of_directory(txn, root)
+    files, size, entries_left = root_account.files, root_account.bytes, _SEARCHED_MAX
+    pending = [(0, root, root_account)]
     with contextlib.suppress(CorruptState):  # a count must not fail the backup
         while pending:
             _, ino, account = heapq.heappop(pending)
@@ -511,9 +557,9 @@ def _backed_up(txn: ReadTxn, root: int) -> tuple[int, int]:
                 for _, value in islice(txn.scan(keys.listings(ino)), min(entries_left, _SEARCHED_MAX // 4)):
                     entries_left -= 1
                     child, kind, _ = codec.decode_listing(value)
-                    # The trash's account has no parent, and is no part of the root's.
-                    if kind == DIRECTORY_TYPE and (below := quotas.of_directory(txn, child)).parent:
-                        heapq.heappush(pending, (-below.bytes, child, below))
+                    # Skip the trash. Its account has no parent, and is not included in the root's.
+                    if kind == DIRECTORY_TYPE and (child_account := quotas.of_directory(txn, child)).parent:
+                        heapq.heappush(pending, (-child_account.bytes, child, child_account))
     return max(files, 0), max(size, 0)
 
 
@@ -525,15 +571,15 @@ def _has_changed(txn: ReadTxn, since: Snapshot) -> bool:
 
 
 def _by_volume(uuids: list[str], latest: list[Latest], earlier: list[Earlier]) -> dict[str, _Listed]:
-    found = {uuid: _Listed([], []) for uuid in uuids}
-    for one in latest:
-        if one.uuid in found:
-            found[one.uuid].latest.append(one)
-    for other in earlier:
-        if other.uuid in found:
-            found[other.uuid].earlier.append(other)
-    return found
+    by_uuid = {uuid: _Listed([], []) for uuid in uuids}
+    for entry in latest:
+        if entry.uuid in by_uuid:
+            by_uuid[entry.uuid].latest.append(entry)
+    for backup in earlier:
+        if backup.uuid in by_uuid:
+            by_uuid[backup.uuid].earlier.append(backup)
+    return by_uuid
 
 
-def _why(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     return error.detail if isinstance(error, FsError) and error.detail else str(error)

@@ -1,14 +1,14 @@
-"""The bytes of the changelog's files: a head, then blocks of records, each by itself whole or damaged.
+"""The format of the changelog's files: a header, then blocks of records, each with its own checksums.
 
     segment   magic 8 | version u32 | base: index u64, digest 16 | CRC u32
     block     magic u32 | flags u32 | size u32 | stored u32 | history u32 | records u32 | first u64 | last u64 | last_ns i64
               | digest before 16 | digest after 16 | CRC of the body u32 | CRC of all before and the history u32
               | history | body
 
-Integers are little-endian, CRC is CRC32C. The body is a serialized protos Records, deflated where that helps; the history is a
-serialized History (path_history.py), in a place of its own so that a start reads it without the body. Blocks are chained by
-their digests: one that does not continue the one before it is not the next one, whatever its checksum says. Pure: no files
-here.
+Integers are little-endian, and CRC is CRC32C. The body is a serialized Records message, deflated if that helps. The history is
+a serialized History (path_history.py). It is stored separately, so that a starting node can read it without the body. Blocks
+are chained by their digests: a block that does not continue its predecessor is rejected, even if its checksums are valid. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -89,7 +89,10 @@ def _crc(data: bytes) -> bytes:
 
 
 def parse_segment(head: bytes) -> Point:
-    """Parse the header of a file. Raises Damaged, or LogCorrupt for another version: such a file must not be removed."""
+    """Parse the header of a file.
+
+    Raises Damaged. An unsupported version raises LogCorrupt instead, so that the file is not removed as damaged.
+    """
     if len(head) != _SEGMENT.size:
         raise Damaged("the header of the file is incomplete")
     magic, version, index, digest, crc = _SEGMENT.unpack(head)
@@ -112,7 +115,7 @@ def pack(raw: bytes, records: int, history: bytes, first: int, last_ns: int, bef
 
 
 def parse(head: bytes) -> BlockHeader:
-    """Parse a block's header without checking it. Its lengths say what to read for `check`. Raises Damaged."""
+    """Parse a block's header without verifying its CRC. Its lengths say how much to read for `check`. Raises Damaged."""
     if len(head) != _BLOCK.size:
         raise Damaged("the block is incomplete")
     magic, flags, size, stored, history, records, first, last, last_ns, before, after, body_crc, _ = _BLOCK.unpack(head)
@@ -146,10 +149,10 @@ def deflate(raw: bytes) -> tuple[bytes, bool]:
 def inflate(body: bytes, size: int) -> bytes:
     """Undo `deflate`. The result must have exactly `size` bytes. Raises Damaged."""
     try:
-        worker = zlib.decompressobj()
-        raw = worker.decompress(body, size + 1)
+        decompressor = zlib.decompressobj()
+        raw = decompressor.decompress(body, size + 1)
     except zlib.error as error:
         raise Damaged(f"the records cannot be decompressed: {error}") from error
     if len(raw) != size:
-        raise Damaged(f"the records have another size than the {size} bytes that were said")
+        raise Damaged(f"the records do not have the expected size of {size} bytes")
     return raw

@@ -33,7 +33,7 @@ from keelfs.protos import changelog_pb2
 from keelfs.raft.log.disk import Disk
 
 SEGMENT_MAX: Final = 64 << 20
-#: `shrink` keeps the records of this time, so that working backups and mirrors miss none.
+#: `shrink` keeps records younger than this, so that healthy backups and mirrors miss none.
 RECENT_S: Final = 30.0
 _CUT_REPORTED_S: Final = 3600.0
 _PIECE_BYTES: Final = 1 << 20
@@ -55,7 +55,7 @@ class OtherHistory(MetaserverError):
 
 
 class Fresh(NamedTuple):
-    """A record in memory. `before`: the record that it continues."""
+    """A record that is still in memory. `before` is the position of the previous record."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     before: Point
@@ -74,8 +74,10 @@ class Fresh(NamedTuple):
 
 
 class RecordBatch(NamedTuple):
-    """Consecutive records: a serialized Records of `size` bytes, possibly deflated. `before`: the digest of the record that the
-    first one continues."""
+    """Consecutive records, as a serialized Records of `size` bytes, possibly deflated.
+
+    `before` is the digest of the record that precedes the first one.
+    """
 
     before: bytes
     first: int
@@ -102,7 +104,11 @@ class Changelog:
         keep_s: float = 0.0,
         clock_ns: Callable[[], int] = time.time_ns,
     ) -> None:
-        """`keep_s`: how long records are kept; 0: only the size counts. `clock_ns`: the time of day."""
+        """Create a changelog in `directory`, of about `bytes_max` bytes.
+
+        Records are kept for `keep_s` seconds; with 0, only the size limit applies. `clock_ns` returns the time against which
+        the records' ages are measured.
+        """
         self.bytes_max: Final = bytes_max
         self.keep_s: Final = keep_s
         self.history = PathHistory()
@@ -139,8 +145,9 @@ class Changelog:
         *,
         shows_damage: bool = False,
     ) -> None:
-        """Add the record of an applied entry. `digest` covers all changes up to it. `counters`: as in a MirrorRecord.
-        `versions_ahead`: as in succession.py. `shows_damage`: as in replica/damage.py.
+        """Add the record of an applied entry. `digest` covers all changes up to it.
+
+        For `counters`, see MirrorRecord; for `versions_ahead`, succession.py; and for `shows_damage`, replica/damage.py.
 
         Costs about 0.2 us per item and 2 us per entry. Tuple fields are read by number, which halves the time.
         """
@@ -148,20 +155,20 @@ class Changelog:
         errnos: list[int] = []
         numbers: list[int] = []
         unchanged: list[int] = []
-        steps: list[Any] = []  # their inodes
+        step_inodes: list[Any] = []
         for result in results:
             inode: Any = result[_INODE]
             if inode is None:
-                if result.again:  # the operation need not even be the one that had this result
+                if result.again:  # a stored result, which may even belong to a different operation
                     unchanged.append(len(numbers))
                 numbers.append(result.first)
                 if result.errno and not errnos:
-                    errnos = [one.errno for one in results]
+                    errnos = [other.errno for other in results]
             else:
                 if inode[_VERSION] != version or result.again:
                     unchanged.append(len(numbers))
                 elif result.parts:
-                    steps += [part[_INODE] for part in result.parts]
+                    step_inodes += [part[_INODE] for part in result.parts]
                 numbers.append(inode[_INO])
         self._pending.append(
             Fresh(
@@ -174,8 +181,8 @@ class Changelog:
                 errnos,
                 numbers,
                 unchanged,
-                steps and [inode[_INO] for inode in steps],
-                steps and [at for at, inode in enumerate(steps) if inode[_VERSION] != version],
+                step_inodes and [inode[_INO] for inode in step_inodes],
+                step_inodes and [position for position, inode in enumerate(step_inodes) if inode[_VERSION] != version],
                 self.history.learn(index, items, results),
                 counters,
                 shows_damage,
@@ -212,14 +219,14 @@ class Changelog:
             raise StoreError(f"the changelog cannot be written: {error}") from error
 
     def shrink(self, size: int) -> None:
-        """Try to free so many bytes of the disk. No `write` may be running. Raises OSError."""
+        """Try to free `size` bytes on disk. No `write` may be running. Raises OSError."""
         self._segments.shrink(size, self._clock_ns() - int(RECENT_S * 1e9))
 
     def written(self) -> None:
         """Read the written records from the files from now on. Call this after `write` has returned."""
         if self._writing:
             self._writing, self._restart = [], None
-        self.pending_bytes = sum(len(one.payload) + _RECORD_OVERHEAD for one in self._pending)
+        self.pending_bytes = sum(len(record.payload) + _RECORD_OVERHEAD for record in self._pending)
 
     # --- for readers ---
 
@@ -234,7 +241,8 @@ class Changelog:
         fresh = self._writing or self._pending
         if self._restart is not None:
             return self._restart.index + 1
-        if fresh and (not self._segments.all or fresh[0].before.index > self._segments.last.index):  # some were given up
+        # If there is a gap between the files and memory, only the records in memory are complete.
+        if fresh and (not self._segments.all or fresh[0].before.index > self._segments.last.index):
             return fresh[0].before.index + 1
         return self._segments.first
 
@@ -256,11 +264,14 @@ class Changelog:
         oldest = next(blocks, None)
         if oldest is not None:
             return oldest.last_ns
-        return next((one.now_ns for one in (*self._writing, *self._pending)), 0)
+        return next((record.now_ns for record in (*self._writing, *self._pending)), 0)
 
     async def read(self, after: int, digest: bytes = b"") -> RecordBatch | None:
-        """The next records after the index `after`; None: there are none yet. `digest`: that of the reader's last record, to be
-        compared. Raises Trimmed, OtherHistory, Damaged, OSError."""
+        """Return the next records after the index `after`, or None if there are none yet.
+
+        If `digest` is given, it is that of the reader's last record, and must match. Raises Trimmed, OtherHistory, Damaged,
+        OSError.
+        """
         # These lists keep the records that are in memory now, even if they are written to a file meanwhile.
         writing, pending = self._writing, self._pending
         fresh = writing or pending
@@ -272,8 +283,8 @@ class Changelog:
                 piece = self._from_memory(after, writing if writing and after < writing[-1].index else pending)
         except Trimmed as error:
             raise Trimmed(after, self.first) from error
-        known = piece.before if piece is not None else self._last.digest
-        if digest and digest != known and (piece is not None or after == self._last.index):
+        own_digest = piece.before if piece is not None else self._last.digest
+        if digest and digest != own_digest and (piece is not None or after == self._last.index):
             raise OtherHistory(
                 f"the record {after} of the reader is not in this cluster's history: the reader followed another cluster, or "
                 "this one was restored from a backup since. Start again with a new copy of the state"
@@ -281,9 +292,9 @@ class Changelog:
         return piece
 
     def before(self, now_ns: int) -> int:
-        """An index after which all records of this time or later are found, with some older ones."""
+        """Return an index that precedes all records from the time `now_ns` on. Some older records may follow it too."""
         blocks = [placed.block for segment in self._segments.all for placed in segment.blocks]
-        older = bisect_left(blocks, now_ns, key=lambda one: one.last_ns)
+        older = bisect_left(blocks, now_ns, key=lambda header: header.last_ns)
         return max(self.first - 1, blocks[older - 1].after.index if older else 0)
 
     async def news(self, after: int, timeout_s: float) -> None:
@@ -311,18 +322,18 @@ class Changelog:
     async def _from_files(self, after: int, memory_from: int | None) -> RecordBatch | None:
         segments = self._segments
         while True:
-            seen = segments.all
-            found = segments.find(after) if seen else None
-            if found is None or (memory_from is not None and after >= memory_from):
+            files_before = segments.all
+            location = segments.find(after) if files_before else None
+            if location is None or (memory_from is not None and after >= memory_from):
                 return None
             try:
-                return await asyncio.to_thread(_piece, found[1].block, partial(segments.read, *found), after)
+                return await asyncio.to_thread(_piece, location[1].block, partial(segments.read, *location), after)
             except (Trimmed, Damaged):
-                if segments.all is seen:
+                if segments.all is files_before:
                     raise  # otherwise the file was replaced or removed meanwhile: try again
 
     def _from_memory(self, after: int, fresh: Sequence[Fresh]) -> RecordBatch | None:
-        start = bisect_right(fresh, after, key=lambda one: one.index)
+        start = bisect_right(fresh, after, key=lambda record: record.index)
         if start == len(fresh):
             if self._restart is not None and after < self._restart.index:
                 raise Trimmed(after, self._restart.index + 1)
@@ -330,34 +341,34 @@ class Changelog:
         before = fresh[start].before
         if after < before.index:  # neither in the files nor in memory: a gap
             raise Trimmed(after, before.index + 1)
-        taken = next(_runs(fresh[start : start + _PIECE_RECORDS], _PIECE_BYTES))
-        raw = _encode(taken)
-        return RecordBatch(before.digest, taken[0].index, Point(taken[-1].index, taken[-1].digest), raw, False, len(raw))
+        run = next(_runs(fresh[start : start + _PIECE_RECORDS], _PIECE_BYTES))
+        raw = _encode(run)
+        return RecordBatch(before.digest, run[0].index, Point(run[-1].index, run[-1].digest), raw, False, len(raw))
 
 
 def _encode(run: Sequence[Fresh]) -> bytes:
     """Serialize records as a Records. Setting fields one by one takes half the time of a constructor."""
     records = changelog_pb2.Records()
     add = records.records.add
-    for one in run:
+    for fresh in run:
         record = add()
-        record.index = one.index
-        record.previous = one.before.index
-        record.term = one.term
-        record.now_ns = one.now_ns
-        record.payload = one.payload
-        record.digest = one.digest
-        record.numbers.extend(one.numbers)
-        if one.errnos:
-            record.errnos.extend(one.errnos)
-        if one.unchanged:
-            record.unchanged.extend(one.unchanged)
-        if one.step_numbers:
-            record.step_numbers.extend(one.step_numbers)
-            record.unchanged_steps.extend(one.unchanged_steps)
-        if one.counters:
-            record.counters.extend(one.counters)
-        if one.shows_damage:
+        record.index = fresh.index
+        record.previous = fresh.before.index
+        record.term = fresh.term
+        record.now_ns = fresh.now_ns
+        record.payload = fresh.payload
+        record.digest = fresh.digest
+        record.numbers.extend(fresh.numbers)
+        if fresh.errnos:
+            record.errnos.extend(fresh.errnos)
+        if fresh.unchanged:
+            record.unchanged.extend(fresh.unchanged)
+        if fresh.step_numbers:
+            record.step_numbers.extend(fresh.step_numbers)
+            record.unchanged_steps.extend(fresh.unchanged_steps)
+        if fresh.counters:
+            record.counters.extend(fresh.counters)
+        if fresh.shows_damage:
             record.shows_damage = True
     return records.SerializeToString()
 
@@ -365,17 +376,17 @@ def _encode(run: Sequence[Fresh]) -> bytes:
 def _runs(records: Sequence[Fresh], size_max: int) -> Iterator[Sequence[Fresh]]:
     """Split all records into runs of about `size_max` bytes."""
     start = size = 0
-    for at, one in enumerate(records, 1):
-        size += len(one.payload) + _RECORD_BYTES
-        if size >= size_max or at == len(records):
-            yield records[start:at]
-            start, size = at, 0
+    for end, record in enumerate(records, 1):
+        size += len(record.payload) + _RECORD_BYTES
+        if size >= size_max or end == len(records):
+            yield records[start:end]
+            start, size = end, 0
 
 
 def _blocks(records: Sequence[Fresh]) -> list[bytes]:
     blocks: list[bytes] = []
     for run in _runs(records, block.BLOCK_BYTES):
-        history = changelog_pb2.History(facts=[fact for one in run for fact in one.facts]).SerializeToString()
+        history = changelog_pb2.History(facts=[fact for record in run for fact in record.facts]).SerializeToString()
         first, last = run[0], run[-1]
         after = Point(last.index, last.digest)
         blocks.append(block.pack(_encode(run), len(run), history, first.index, last.now_ns, first.before.digest, after))
@@ -383,11 +394,11 @@ def _blocks(records: Sequence[Fresh]) -> list[bytes]:
 
 
 def _piece(head: block.BlockHeader, read: Callable[[], bytes], after: int) -> RecordBatch:
-    """The records of a block after `after`."""
+    """Read a block, and return its records after the index `after`."""
     whole = RecordBatch(head.before, head.first, head.after, read(), head.deflated, head.size)
     if after < head.first:
         return whole
     records = whole.decode().records
-    start = next(at for at, one in enumerate(records) if one.index > after)
+    start = next(position for position, record in enumerate(records) if record.index > after)
     raw = changelog_pb2.Records(records=records[start:]).SerializeToString()
     return RecordBatch(records[start - 1].digest, records[start].index, head.after, raw, False, len(raw))

@@ -1,10 +1,10 @@
-"""Path history: where directories were before they were moved or removed, and which clients closed sessions belonged to.
+"""Path history: where directories were before they were moved or removed, and which client each closed session belonged to.
 
 A record names inodes and sessions by number, and the current state is not enough to find the path at that time. So each block
-of the changelog stores the few facts that its entries ended. All stored facts are kept in memory: at most FACTS_MAX, dropping
-the oldest. A path at some moment is the current path with every move since then undone.
+of the changelog stores the few facts that its entries made obsolete. All stored facts are kept in memory: at most FACTS_MAX,
+dropping the oldest. A path at some moment is the current path with every move since then undone.
 
-Moves of files are not stored, because there may be as many as operations.
+Moves of files are not stored, because there may be as many of them as operations.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from keelfs.protos import changelog_pb2
 
 FACTS_MAX: Final = 200_000
 
-_NOTED: Final = types_that(Does.MOVE_DIRECTORY | Does.CHANGE_SESSIONS) | {ops.Run}
+_TRACKED_OPS: Final = types_that(Does.MOVE_DIRECTORY | Does.CHANGE_SESSIONS) | {ops.Run}
 
 
 class Moment(NamedTuple):
@@ -48,49 +48,52 @@ class FormerName(NamedTuple):
     name: bytes
 
 
-class Who(NamedTuple):
+class SessionInfo(NamedTuple):
     volume: int
     client: str
     identity: str
 
 
 class PathHistory:
-    """The stored facts. Use it on the event loop only."""
+    """The former names of directories, and the clients of sessions. Use it on the event loop only."""
 
     def __init__(self) -> None:
         self._moves: dict[int, list[FormerName]] = {}
         self._order: deque[int] = deque()
-        self._open: dict[int, Who] = {}
-        self._closed: BoundedMap[int, Who] = BoundedMap(FACTS_MAX)
+        self._open: dict[int, SessionInfo] = {}
+        self._closed: BoundedMap[int, SessionInfo] = BoundedMap(FACTS_MAX)
 
     def begin(self, sessions: Iterable[SessionRecord]) -> None:
         """Load the sessions that are open in the state."""
-        self._open = {one.session: Who(one.volume, one.client, one.identity) for one in sessions}
+        self._open = {record.session: SessionInfo(record.volume, record.client, record.identity) for record in sessions}
 
-    def load(self, kept: changelog_pb2.History) -> None:
+    def load(self, history: changelog_pb2.History) -> None:
         """Add the facts of a block. Call this in the order of blocks."""
-        for one in kept.facts:
-            self._add(one)
+        for fact in history.facts:
+            self._add(fact)
 
     def learn(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.HistoryFact]:
-        """Record and return the facts that an entry ended. Runs for every entry; a typical item costs one set lookup."""
-        noted = _NOTED
+        """Record and return the facts that an entry made obsolete.
+
+        This runs for every entry, and a typical item costs one set lookup.
+        """
+        tracked_ops = _TRACKED_OPS
         for item in items:
-            if type(item.op) in noted:
+            if type(item.op) in tracked_ops:
                 return self._learn_all(index, items, results)
         return []
 
     def _learn_all(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.HistoryFact]:
-        found: list[changelog_pb2.HistoryFact] = []
-        for at, (item, result) in enumerate(zip(items, results, strict=True)):
-            if type(item.op) in _NOTED and not result.errno and not result.again:
-                found += self._learn(Moment(index, at), item.op, result)
-        for one in found:
-            self._add(one)
-        return found
+        facts: list[changelog_pb2.HistoryFact] = []
+        for position, (item, result) in enumerate(zip(items, results, strict=True)):
+            if type(item.op) in _TRACKED_OPS and not result.errno and not result.again:
+                facts += self._learn(Moment(index, position), item.op, result)
+        for fact in facts:
+            self._add(fact)
+        return facts
 
     def place(self, directory: int, when: Moment) -> FormerName | None:
-        """Where the directory was just before the change at `when`; None: where it is now."""
+        """Return where the directory was just before the change at `when`, or None if it has not moved since."""
         return next((move for move in self._moves.get(directory, ()) if move.until >= when), None)
 
     def moved(self, directory: int) -> Moment:
@@ -98,44 +101,55 @@ class PathHistory:
         moves = self._moves.get(directory)
         return moves[-1].until if moves else NEVER
 
-    def who(self, session: int) -> Who | None:
+    def who(self, session: int) -> SessionInfo | None:
         return self._open.get(session) or self._closed.get(session)
 
     def _learn(self, when: Moment, op: object, result: Result) -> list[changelog_pb2.HistoryFact]:
         match op:
             case ops.OpenSession():
-                self._open[result.first] = Who(op.volume, op.client, op.identity)
+                self._open[result.first] = SessionInfo(op.volume, op.client, op.identity)
             case ops.ReceiveVolume():
                 for key, value in zip(op.keys, op.values, strict=False):
                     if key[:1] == keys.SESSION:
-                        with contextlib.suppress(CorruptState):  # the target does not check a batch that it has already
-                            one = codec.decode_session(keys.number_at(key), value, 0)
-                            self._open[one.session] = Who(one.volume, one.client, one.identity)
+                        # The target does not validate a batch that it has already received, so the value may be malformed.
+                        with contextlib.suppress(CorruptState):
+                            record = codec.decode_session(keys.number_at(key), value, 0)
+                            self._open[record.session] = SessionInfo(record.volume, record.client, record.identity)
             case ops.CloseSession():
-                who = self._open.pop(op.session, None)
-                if who is not None:
+                info = self._open.pop(op.session, None)
+                if info is not None:
                     closed = changelog_pb2.HistoryFact(
-                        index=when.entry, session=op.session, volume_id=who.volume, client=who.client, identity=who.identity
+                        index=when.entry, session=op.session, volume_id=info.volume, client=info.client, identity=info.identity
                     )
                     return [closed]
             case ops.Run():
                 steps = enumerate(zip(op.steps, result.parts, strict=True))
-                moving = [(at, step, part) for at, (step, part) in steps if type(step) in _NOTED and _has_directory(part)]
-                return [fact for at, step, part in moving for fact in self._learn(when._replace(step=at), step, part)]
+                moving = [
+                    (position, step, part)
+                    for position, (step, part) in steps
+                    if type(step) in _TRACKED_OPS and _has_directory(part)
+                ]
+                return [
+                    fact for position, step, part in moving for fact in self._learn(when._replace(step=position), step, part)
+                ]
             case ops.RmDir() | ops.RemoveTree() | ops.Expire() if result.inode is not None and result.inode.is_dir:
-                return [_left(when, result.inode.ino, op.parent, op.name)]
+                return [_move_fact(when, result.inode.ino, op.parent, op.name)]
             case ops.Rename():
                 sides = ((result.inode, op.parent, op.name), (result.other, op.parent2, op.name2))
-                return [_left(when, one.ino, parent, name) for one, parent, name in sides if one is not None and one.is_dir]
+                return [
+                    _move_fact(when, inode.ino, parent, name)
+                    for inode, parent, name in sides
+                    if inode is not None and inode.is_dir
+                ]
         return []
 
-    def _add(self, one: changelog_pb2.HistoryFact) -> None:
-        if one.session:
-            self._closed.put(one.session, Who(one.volume_id, one.client, one.identity))
+    def _add(self, fact: changelog_pb2.HistoryFact) -> None:
+        if fact.session:
+            self._closed.put(fact.session, SessionInfo(fact.volume_id, fact.client, fact.identity))
             return
-        until = Moment(one.index, one.item, one.step)
-        self._moves.setdefault(one.directory, []).append(FormerName(until, one.parent, one.name))
-        self._order.append(one.directory)
+        until = Moment(fact.index, fact.item, fact.step)
+        self._moves.setdefault(fact.directory, []).append(FormerName(until, fact.parent, fact.name))
+        self._order.append(fact.directory)
         if len(self._order) > FACTS_MAX:
             oldest = self._order.popleft()
             moves = self._moves[oldest]
@@ -148,6 +162,6 @@ def _has_directory(result: Result) -> bool:
     return result.other is not None or (result.inode is not None and result.inode.is_dir)
 
 
-def _left(when: Moment, directory: int, parent: int, name: bytes) -> changelog_pb2.HistoryFact:
+def _move_fact(when: Moment, directory: int, parent: int, name: bytes) -> changelog_pb2.HistoryFact:
     index, item, step = when
     return changelog_pb2.HistoryFact(index=index, item=item, step=step, directory=directory, parent=parent, name=name)

@@ -24,7 +24,7 @@ from keelfs.metaserver.changelog.path_history import NEVER, Moment, PathHistory
 KEPT_MAX: Final = 100_000
 SEARCH_MAX: Final = 100_000
 _PAGE: Final = 500
-#: A longer path counts as unknown. With two for each change of an entry, they still fit into a message.
+#: A longer path counts as unknown, so that an entry's changes, with two paths each, still fit into a message.
 PATH_BYTES_MAX: Final = 16 << 10
 
 
@@ -56,7 +56,7 @@ class PastPaths:
         self._work = 0  # levels and entries since the last pause
 
     def learn(self, ino: int, parent: int, name: bytes, when: Moment) -> None:
-        """Cache the name that a change has given. For a directory that has moved since, `PathHistory` has the name."""
+        """Cache the name that a change gave an inode, unless it is a directory that has moved since (see `PathHistory`)."""
         if self._history.moved(ino) <= when:
             self._names.put(ino, _Name(parent, name, self._history.moved(ino)))
 
@@ -66,47 +66,47 @@ class PastPaths:
 
     def forget_name(self, parent: int, name: bytes) -> None:
         """Drop a cached name that no longer refers to the same inode."""
-        for ino in [ino for ino, kept in self._names.items() if kept.parent == parent and kept.name == name]:
+        for ino in [ino for ino, cached in self._names.items() if cached.parent == parent and cached.name == name]:
             del self._names[ino]
 
     async def of_entry(self, parent: int, name: bytes, when: Moment) -> Trail:
         """The path of a name in a directory."""
-        above = await self.of(parent, when)
-        if not above.path:
-            return above
-        return Trail((above.path if above.path != b"/" else b"") + b"/" + name, above.through)
+        directory = await self.of(parent, when)
+        if not directory.path:
+            return directory
+        return Trail((directory.path if directory.path != b"/" else b"") + b"/" + name, directory.through)
 
     async def of(self, ino: int, when: Moment) -> Trail:
         """The path of an inode."""
         names: list[bytes] = []
         through = [ino]
-        one, known = ino, True
+        current, is_complete = ino, True
         for _ in ancestors.LEVELS:
             self._work += 1
             if self._work >= _PAGE:
                 self._work = 0
                 await asyncio.sleep(0)
-            found = await self._name(one, when)
-            if found is None:
+            entry = await self._name(current, when)
+            if entry is None:
                 return NOWHERE
-            if not found.parent:
-                path = b"/" + b"/".join(reversed(names)) if known else b""
+            if not entry.parent:
+                path = b"/" + b"/".join(reversed(names)) if is_complete else b""
                 return Trail(path if len(path) <= PATH_BYTES_MAX else b"", tuple(reversed(through)))
-            known = known and bool(found.name)
-            names.append(found.name)
-            through.append(found.parent)
-            one = found.parent
+            is_complete = is_complete and bool(entry.name)
+            names.append(entry.name)
+            through.append(entry.parent)
+            current = entry.parent
         return NOWHERE
 
     async def _name(self, ino: int, when: Moment) -> _Name | None:
-        """The inode's name at that moment. Parent 0: it is a volume's root. None: the name is no longer known."""
+        """Return the inode's name at that moment, or None if it is no longer known. A volume's root has the parent 0."""
         history = self._history
         place = history.place(ino, when)
         if place is not None:
             return _Name(place.parent, place.name, place.until)
-        kept = self._names.get(ino)
-        if kept is not None and kept.moved == history.moved(ino):
-            return kept
+        cached = self._names.get(ino)
+        if cached is not None and cached.moved == history.moved(ino):
+            return cached
         try:
             inode = reads.getattr(self._txn, ino)
         except FsError:
@@ -120,20 +120,20 @@ class PastPaths:
 
     async def _search(self, parent: int, ino: int, *, everything: bool) -> bytes:
         """Search a directory for the name of an inode; empty if it is not found."""
-        after = seen = 0
+        after = entries_read = 0
         try:
-            while (everything or seen < SEARCH_MAX) and self._entries_left > 0:
+            while (everything or entries_read < SEARCH_MAX) and self._entries_left > 0:
                 page = reads.readdir(self._txn, parent, after, _PAGE)
                 self._entries_left -= len(page.entries)
                 self._work += len(page.entries)
-                for one in page.entries:
-                    self._names.put(one.dentry.ino, _Name(parent, one.name, self._history.moved(one.dentry.ino)))
-                    if one.dentry.ino == ino:
-                        return one.name
+                for entry in page.entries:
+                    self._names.put(entry.dentry.ino, _Name(parent, entry.name, self._history.moved(entry.dentry.ino)))
+                    if entry.dentry.ino == ino:
+                        return entry.name
                 if page.eof:
                     break
-                after, seen = page.entries[-1].cookie, seen + len(page.entries)
+                after, entries_read = page.entries[-1].cookie, entries_read + len(page.entries)
                 await asyncio.sleep(0)
         except FsError:
-            pass  # the directory has gone meanwhile
+            pass  # the directory was removed meanwhile
         return b""

@@ -1,4 +1,4 @@
-"""The changelog's files: `changelog/<base>.records`, each a header and blocks (block.py). Only the last one is written to.
+"""The changelog's files, `changelog/<base>.records`. Each has a header and blocks (block.py). Only the last is written to.
 
 Rules
  - A file holds the records after its base. If the next file's base is where this one ends, no record is missing between them.
@@ -6,10 +6,10 @@ Rules
  - `append` returns when the blocks are durable. Only then may a checkpoint of the state rely on them.
  - `open` gets the position of the state. Later records are dropped, because the log's replay creates them again. If the files
    do not lead exactly to that position (damage, an installed state image, a time without changelog), a new file begins there.
- - The history never stops the state. On a full disk the oldest files are removed first, and in the end all of them.
+ - The changelog never blocks the state. On a full disk the oldest files are removed first, and in the end all of them.
 
-One worker thread calls `append`, `trim` and `pack`, and `shrink` runs between them. Any thread may use the rest: `all` is
-replaced as a whole.
+One worker thread calls `append`, `trim` and `pack`, and `shrink` runs between those calls. The other methods are safe in any
+thread, because `all` is replaced atomically.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ SUFFIX: Final = ".records"
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _DIGITS: Final = 20
 
-#: The limit on blocks of the file being written; more are merged (`pack`).
+#: A file is full when it has this many blocks. `pack` merges small blocks afterwards.
 BLOCKS_MAX: Final = 4096
 _PACKED_MIN: Final = 4
 #: A smaller changelog is not worth shrinking.
@@ -44,11 +44,11 @@ SHRUNK_BYTES: Final = 1 << 20
 
 
 class Trimmed(MetaserverError):
-    """The requested records are not available (any more). `first`: the lowest index from which they are."""
+    """The requested records are not in the changelog. `first` is the lowest index from which it is complete."""
 
     def __init__(self, after: int, first: int) -> None:
         super().__init__(
-            f"the records after {after} are not kept here any more; what is there begins with {first}. Begin there, or with a "
+            f"the changelog no longer has the records after {after}; it begins with {first}. Start from that index, or from a "
             "new copy of the state"
         )
         self.first = first
@@ -78,41 +78,41 @@ class ChangelogSegment(NamedTuple):
 
 class Segments:
     def __init__(self, disk: Disk, directory: str, segment_bytes: int, keep_ns: int = 0) -> None:
-        """`keep_ns`: a file does not span much more than an eighth of that time; 0: no limit."""
+        """A file spans at most about an eighth of the retention time `keep_ns`. With 0, there is no time limit."""
         self._disk = disk
         self._directory = directory
         self._segment_bytes = segment_bytes
         self._keep_ns = keep_ns
         self._unpackable = ""
-        self.last_cut = 0, 0.0  # the last record that was removed for lack of space, and the monotonic time of that
+        self.last_cut = 0, 0.0  # index of the last record removed for lack of space, and when (monotonic)
         self.all: tuple[ChangelogSegment, ...] = ()
 
     @property
     def size(self) -> int:
-        return sum(one.size for one in self.all)
+        return sum(segment.size for segment in self.all)
 
     @property
     def last(self) -> Point:
-        """The end of the files. `all` must not be empty."""
+        """The position after the newest record. `all` must not be empty."""
         return self.all[-1].last
 
     def open(self, state: Point, learn: Callable[[changelog_pb2.History], None] = lambda history: None) -> None:
-        """Find the records up to `state`. Raises OSError."""
+        """Load the files, dropping records after `state`. Calls `learn` with each block's history. Raises OSError."""
         disk, directory = self._disk, self._directory
         disk.make_directory(directory)
         names = sorted(name for name in disk.list(directory) if name.endswith(SUFFIX))
-        found: list[ChangelogSegment] = []
+        segments: list[ChangelogSegment] = []
         for position, name in enumerate(names):
             until = min(state.index, _base_of(names[position + 1])) if position + 1 < len(names) else state.index
             segment = self._scan(name, until, learn) if _base_of(name) <= state.index else None
             if segment is None:
                 disk.remove(os.path.join(directory, name))
             else:
-                found.append(segment)
-        self.all = tuple(found)
-        if not found or found[-1].last.digest != state.digest:
-            if found or state.index:
-                _log.warning("the changelog starts again", index=state.index, ended=found[-1].last.index if found else 0)
+                segments.append(segment)
+        self.all = tuple(segments)
+        if not segments or segments[-1].last.digest != state.digest:
+            if segments or state.index:
+                _log.warning("the changelog starts again", index=state.index, ended=segments[-1].last.index if segments else 0)
             self.begin(state)
 
     def begin(self, base: Point) -> None:
@@ -125,17 +125,19 @@ class Segments:
         except OSError:
             if all(segment.name != name for segment in self.all):
                 with contextlib.suppress(OSError):
-                    disk.remove(path)  # or the next start would cut the previous file at this name
+                    disk.remove(path)  # Otherwise the next startup would truncate the previous file at this file's base.
             raise
         finally:
             disk.close(fd)
         disk.sync_directory(self._directory)
-        self.all = (*[one for one in self.all if one.name != name], ChangelogSegment(name, base))
+        self.all = (*[segment for segment in self.all if segment.name != name], ChangelogSegment(name, base))
 
     def append(self, blocks: Sequence[bytes], before: Point) -> None:
-        """Write blocks, and return when they are durable. `before`: the record that the first of them continues. On a full
-        disk, old files are removed. If that is not enough, the blocks are dropped, which leaves a gap before the next ones.
-        Raises OSError."""
+        """Append blocks that follow the record `before`, and return when they are durable. Raises OSError.
+
+        On a full disk, old files are removed. If that is not enough, the blocks are dropped, which leaves a gap in the
+        changelog.
+        """
         was_empty = False
         while True:
             try:
@@ -143,8 +145,9 @@ class Segments:
             except OSError as error:
                 if error.errno not in _FULL:
                     raise
-                # There may be room for the head of a new file and for no record: that is tried once.
-                is_empty = not any(one.blocks for one in self.all)
+                # The disk may have room for a file header but not for a record. Retry only once in that case, or this loop
+                # would create and remove an empty file forever.
+                is_empty = not any(segment.blocks for segment in self.all)
                 if (is_empty and was_empty) or not self._free_space():
                     _log.error("the disk is full: new changelog records are dropped", after=before.index)
                     return
@@ -157,8 +160,8 @@ class Segments:
         `before_ns`."""
         while len(self.all) > 1:
             oldest = self.all[0]
-            old = not oldest.blocks or oldest.blocks[-1].block.last_ns < before_ns
-            if self.size <= bytes_max and not old:
+            is_expired = not oldest.blocks or oldest.blocks[-1].block.last_ns < before_ns
+            if self.size <= bytes_max and not is_expired:
                 return
             self._remove_oldest()
 
@@ -166,7 +169,7 @@ class Segments:
         """Remove the oldest files until `size` bytes are freed, but only those whose records are older than `before_ns`."""
         if self.all and self.all[-1].size > SHRUNK_BYTES:
             with contextlib.suppress(OSError):
-                self.begin(self.last)  # or new records would keep the last file young
+                self.begin(self.last)  # Otherwise new records would keep the last file from ever becoming old enough.
         bytes_max = max(self.size - size, SHRUNK_BYTES)
         while self.size > bytes_max and all(placed.block.last_ns < before_ns for placed in self.all[0].blocks[-1:]):
             self._free_space()
@@ -190,8 +193,7 @@ class Segments:
         self.all = (*self.all[:-2], segment._replace(blocks=placed), self.all[-1])
 
     def find(self, after: int) -> tuple[ChangelogSegment, Placed] | None:
-        """The block with the first record after `after`, and its file; None: that record is not in the files yet. Raises
-        Trimmed."""
+        """Return the file and block with the first record after `after`, or None if it is not written yet. Raises Trimmed."""
         segments = self.all
         first = segments[0] if segments else None
         if first is None or after < first.base.index:
@@ -200,11 +202,11 @@ class Segments:
             if position and segment.base.digest != segments[position - 1].last.digest and after < segment.base.index:
                 raise Trimmed(after, self.first)
             if segment.last.index > after:
-                return segment, segment.blocks[bisect_right(segment.blocks, after, key=lambda one: one.block.after.index)]
+                return segment, segment.blocks[bisect_right(segment.blocks, after, key=lambda placed: placed.block.after.index)]
         return None
 
     def read(self, segment: ChangelogSegment, placed: Placed) -> bytes:
-        """Read and check the body of a block. Blocks on the disk. Raises Trimmed, Damaged, OSError."""
+        """Read and verify the body of a block, with blocking I/O. Raises Trimmed, Damaged, OSError."""
         try:
             body = self._read(segment, placed.block.stored, placed.offset + block.BLOCK_HEAD_BYTES + placed.block.history)
         except FileNotFoundError as error:
@@ -216,27 +218,33 @@ class Segments:
     def first(self) -> int:
         """The lowest index from which the records are complete up to now."""
         segments = self.all
-        at = len(segments) - 1
-        while at > 0 and segments[at - 1].last.digest == segments[at].base.digest:
-            at -= 1
-        return segments[at].base.index + 1 if segments else 0
+        position = len(segments) - 1
+        while position > 0 and segments[position - 1].last.digest == segments[position].base.digest:
+            position -= 1
+        return segments[position].base.index + 1 if segments else 0
 
     # --- internals ---
 
     def _packed(self, segment: ChangelogSegment) -> tuple[bytes, tuple[Placed, ...]]:
-        """The new contents of the whole file. Consecutive serialized messages form one message with all their records."""
+        """Return the contents of a file with its blocks merged, and the positions of the new blocks.
+
+        Merging needs no decoding: concatenated protobuf messages parse as one message with all their records.
+        """
         parts = [block.pack_segment(segment.base)]
         placed: list[Placed] = []
         offset = block.SEGMENT_HEAD_BYTES
         run: list[tuple[BlockHeader, bytes, bytes]] = []
-        for position, one in enumerate(segment.blocks, 1):
-            body = self.read(segment, one)
-            raw = block.inflate(body, one.block.size) if one.block.deflated else body
-            run.append((one.block, raw, self._read(segment, one.block.history, one.offset + block.BLOCK_HEAD_BYTES)))
+        for position, original in enumerate(segment.blocks, 1):
+            body = self.read(segment, original)
+            raw = block.inflate(body, original.block.size) if original.block.deflated else body
+            run.append(
+                (original.block, raw, self._read(segment, original.block.history, original.offset + block.BLOCK_HEAD_BYTES))
+            )
             if sum(len(data) for _, data, _ in run) < block.BLOCK_BYTES and position < len(segment.blocks):
                 continue
             first, last = run[0][0], run[-1][0]
-            count, history = sum(head.records for head, _, _ in run), b"".join(kept for _, _, kept in run)
+            count = sum(head.records for head, _, _ in run)
+            history = b"".join(block_history for _, _, block_history in run)
             raw = b"".join(data for _, data, _ in run)
             parts.append(block.pack(raw, count, history, first.first, last.last_ns, first.before, last.after))
             placed.append(Placed(offset, block.parse(parts[-1][: block.BLOCK_HEAD_BYTES])))
@@ -290,12 +298,12 @@ class Segments:
         self.all = self.all[1:]
         try:
             self._disk.remove(os.path.join(self._directory, name))
-        except OSError as error:  # a full disk may refuse even that; the next start finds the file again
+        except OSError as error:  # A full disk may refuse even a removal. The next startup then finds the file again.
             if error.errno not in (errno.ENOENT, *_FULL):
                 raise
 
     def _scan(self, name: str, until: int, learn: Callable[[changelog_pb2.History], None]) -> ChangelogSegment | None:
-        """The valid, connected blocks of a file up to the index `until`."""
+        """Read the valid, consecutive blocks of a file up to the index `until`. Returns None if the file header is damaged."""
         disk = self._disk
         fd = disk.open(os.path.join(self._directory, name))
         try:
@@ -304,17 +312,18 @@ class Segments:
             offset, last = block.SEGMENT_HEAD_BYTES, segment.base
             while head := disk.read(fd, block.BLOCK_HEAD_BYTES, offset):
                 try:
-                    one = block.parse(head)
-                    history = disk.read(fd, one.history, offset + block.BLOCK_HEAD_BYTES) if one.history else b""
+                    header = block.parse(head)
+                    history = disk.read(fd, header.history, offset + block.BLOCK_HEAD_BYTES) if header.history else b""
                     block.check(head, history)
                 except Damaged:
-                    break  # the end of the file; if it should not be, the state's digest will show it
-                if one.before != last.digest or one.after.index > until:
+                    break  # Treat this as the end of the file. If records are missing, `open` sees a digest mismatch.
+                if header.before != last.digest or header.after.index > until:
                     break
                 learn(changelog_pb2.History.FromString(history))
-                placed.append(Placed(offset, one))
-                offset, last = offset + one.total, one.after
-            if head.strip(b"\0"):  # the rest may be torn, and must not be found once the state has passed it
+                placed.append(Placed(offset, header))
+                offset, last = offset + header.total, header.after
+            # Invalidate the tail. It may be torn, and a later scan would accept it once the state has passed its index.
+            if head.strip(b"\0"):
                 disk.write_durable(fd, bytes(len(head)), offset)
             return segment._replace(blocks=tuple(placed))
         except Damaged as error:

@@ -1,3 +1,5 @@
-"""What the leader does about file data: it signs URLs and deletes objects for mounts without keys, watches who owns each store,
-and keeps the members of cache groups (docs/internals/objects.md).
+"""The leader's work on file data (docs/internals/objects.md).
+
+It signs URLs and deletes objects for mounts without store credentials, monitors who owns each store, and tracks the members of
+cache groups.
 """

@@ -1,12 +1,12 @@
-"""The members of cache groups. The leader keeps them in memory, and tells each member about the others.
+"""Cache group membership. The leader keeps it in memory, and announces changes to all members.
 
 Rules
  - Members serve each other's reads, so only sessions that may trust each other are in one group (`_scope`).
  - A member joins on each stream. It is removed with its session, or GRACE_S after its stream has ended.
- - Only its own session replaces the entry of a connected member. A member without an entry would hear of no revocation.
+ - The entry of a connected member can be replaced only by its own session. A displaced member would miss revocations.
  - Members send no heartbeats. A change is encoded once, and large groups collect their changes before they are sent.
- - A digest names a list of members. A member that brings the right one to a new leader gets nothing. While the others return,
-   for SETTLING_S, it keeps its old list, so that a failover moves no blocks.
+ - A digest identifies a member list. A new leader sends nothing to a member that already has the current digest. For
+   SETTLING_S, while the others reconnect, members keep their old lists, so that a failover moves no blocks.
 """
 
 from __future__ import annotations
@@ -27,12 +27,13 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.group_limits import KEY_BYTES, MEMBERS_MAX, NAME, WEIGHT_MAX
 
-#: Of MEMBERS_MAX. It is small, because most groups have only one identity.
+#: The part of MEMBERS_MAX that is reserved for identities with few members. It is small, because most groups have only one
+#: identity.
 RESERVE: Final = 64
 SWEEP_S: Final = 1.0
 GRACE_S: Final = 3.0
 SETTLING_S: Final = 10.0
-#: The pause between two announcements grows by this for each member, which takes the leader about a hundredth of it.
+#: The pause between two announcements, per member. Notifying a member takes the leader about 1% of this time.
 _PAUSE_S: Final = 0.002
 _PAUSE_MAX_S: Final = 2.0
 
@@ -45,18 +46,18 @@ def _scope(permit: Permit) -> Hashable:
     return permit.subtree.top, grant.mode, frozenset(grant.users), frozenset(grant.groups), name
 
 
-def _checked(m: pb.JoinGroup) -> pb.GroupMember:
-    """A copy of the member without unknown fields. Raises FsError."""
-    given = m.member
+def _validated_member(request: pb.JoinGroup) -> pb.GroupMember:
+    """Validate the joining member, and return a copy without unknown fields. Raises FsError."""
+    member = request.member
     try:
-        host = str(ipaddress.ip_address(given.host.partition("%")[0]))
+        host = str(ipaddress.ip_address(member.host.partition("%")[0]))
     except ValueError:
         host = ""
-    if not (NAME.fullmatch(m.name) and host and 0 < given.port < 65536):
+    if not (NAME.fullmatch(request.name) and host and 0 < member.port < 65536):
         raise FsError(errno.EINVAL, "a member of a cache group needs a valid name, an IP address and a port")
-    if len(given.key) != KEY_BYTES or given.weight > WEIGHT_MAX:
-        raise FsError(errno.EINVAL, f"a member has a key of {KEY_BYTES} bytes, and a weight of at most {WEIGHT_MAX}")
-    return pb.GroupMember(key=given.key, host=host, port=given.port, weight=given.weight, seed=given.seed)
+    if len(member.key) != KEY_BYTES or member.weight > WEIGHT_MAX:
+        raise FsError(errno.EINVAL, f"a member needs a key of {KEY_BYTES} bytes, and a weight of at most {WEIGHT_MAX}")
+    return pb.GroupMember(key=member.key, host=host, port=member.port, weight=member.weight, seed=member.seed)
 
 
 @dataclass(slots=True, eq=False)
@@ -64,10 +65,10 @@ class _Member:
     group: _Group
     stream: Stream
     entry: pb.GroupMember
-    known: int  # the digest of the list that it has; 0: none
-    digest: bytes  # of its entry
-    name: str  # of its identity
-    ended_s: float | None = None  # when its stream was first seen ended
+    known: int  # digest of the member list that this member has, or 0
+    digest: bytes  # digest of `entry`
+    name: str  # name of the member's identity
+    ended_s: float | None = None  # when a sweep first noticed that the stream had closed
 
 
 @dataclass(slots=True, eq=False)
@@ -76,7 +77,8 @@ class _Group:
     scope: Hashable
     members: dict[bytes, _Member] = field(default_factory=dict)  # by key
     announced: int = 0  # the digest at the last announcement
-    changed: dict[bytes, bool] = field(default_factory=dict)  # keys since then, and whether that announcement had them
+    # The keys that changed since the last announcement, each with whether it was a member then.
+    changed: dict[bytes, bool] = field(default_factory=dict)
     quiet_until_s: float = 0.0
     timer: asyncio.TimerHandle | None = None
 
@@ -91,21 +93,21 @@ class CacheGroups:
         self._groups: dict[tuple[str, Hashable], _Group] = {}
         self._members: dict[int, _Member] = {}  # by session
 
-    def join(self, stream: Stream, permit: Permit, m: pb.JoinGroup) -> None:
+    def join(self, stream: Stream, permit: Permit, request: pb.JoinGroup) -> None:
         """Add the stream's session to a group, in place of any earlier entry. Raises FsError."""
-        entry, scope = _checked(m), _scope(permit)
+        entry, scope = _validated_member(request), _scope(permit)
         self.drop_session(stream.session)
-        group = self._groups.setdefault((m.name, scope), _Group(m.name, scope))
+        group = self._groups.setdefault((request.name, scope), _Group(request.name, scope))
         if (former := group.members.get(entry.key)) is not None:
             if former.stream.ending is None:
-                raise FsError(errno.EEXIST, f"another member of the cache group {m.name} has this key")
+                raise FsError(errno.EEXIST, f"another member of the cache group {request.name} has this key")
             self._remove(former)  # its session has expired
         if len(group.members) >= MEMBERS_MAX:
-            raise FsError(errno.EUSERS, f"the cache group {m.name} has {MEMBERS_MAX} members already")
+            raise FsError(errno.EUSERS, f"the cache group {request.name} has {MEMBERS_MAX} members already")
         _require_share(group, permit.grant.name)
         digest = hashlib.blake2b(entry.SerializeToString(), digest_size=16).digest()
         group.members[entry.key] = self._members[stream.session] = _Member(
-            group, stream, entry, m.known, digest, permit.grant.name
+            group, stream, entry, request.known, digest, permit.grant.name
         )
         group.changed.setdefault(entry.key, False)
         self._announce_soon(group)
@@ -120,9 +122,9 @@ class CacheGroups:
         return ("", 0) if member is None else (member.group.name, len(member.group.members))
 
     def sweep(self) -> None:
-        """Call this every SWEEP_S."""
+        """Remove members that have been disconnected for GRACE_S, and end the settling period. Call this every SWEEP_S."""
         now_s = self._clock()
-        for member in [one for one in self._members.values() if one.stream.ending is not None]:
+        for member in [member for member in self._members.values() if member.stream.ending is not None]:
             if member.ended_s is None:
                 member.ended_s = now_s
             elif now_s - member.ended_s >= GRACE_S:
@@ -140,7 +142,9 @@ class CacheGroups:
     def _remove(self, member: _Member) -> None:
         group, key = member.group, member.entry.key
         del self._members[member.stream.session], group.members[key]
-        if not group.changed.setdefault(key, True):  # otherwise one session could fill each announcement with keys
+        # Omit a member that joined and left between two announcements. Otherwise one session could flood each announcement with
+        # keys.
+        if not group.changed.setdefault(key, True):
             del group.changed[key]
         self._announce_soon(group)
 
@@ -151,17 +155,17 @@ class CacheGroups:
 
     def _announce(self, group: _Group) -> None:
         """Send the changes to members that have the last list, and the whole list to the others."""
-        members, digest, whole = group.members, _digest(group), b""
+        members, digest, full_list = group.members, _digest(group), b""
         joined = [members[key].entry for key in group.changed if key in members]
         changes = pb.GroupChange(joined=joined, left=group.changed.keys() - members.keys(), digest=digest).SerializeToString()
         for member in members.values():
             if member.known == digest or member.stream.ending is not None:
                 continue
             if member.known and member.known == group.announced:
-                _tell(member, changes, digest)
+                _notify(member, changes, digest)
             elif self._is_settled or not member.known:
-                whole = whole or _whole(group, digest)
-                _tell(member, whole, digest)
+                full_list = full_list or _encode_full_list(group, digest)
+                _notify(member, full_list, digest)
         group.announced, group.timer = digest, None
         group.changed.clear()
         group.quiet_until_s = self._clock() + min(_PAUSE_S * len(members), _PAUSE_MAX_S)
@@ -171,9 +175,9 @@ class CacheGroups:
 
 def _require_share(group: _Group, name: str) -> None:
     free = MEMBERS_MAX - len(group.members)
-    own = sum(one.name == name for one in group.members.values()) if name and free <= RESERVE else 0
-    if not leaves_reserve(own, free, RESERVE):
-        raise FsError(errno.EUSERS, f"{name} has {own} members in the cache group {group.name}, and others need the rest")
+    own_count = sum(member.name == name for member in group.members.values()) if name and free <= RESERVE else 0
+    if not leaves_reserve(own_count, free, RESERVE):
+        raise FsError(errno.EUSERS, f"{name} has {own_count} members in the cache group {group.name}, and others need the rest")
 
 
 def _digest(group: _Group) -> int:
@@ -182,12 +186,12 @@ def _digest(group: _Group) -> int:
     return int.from_bytes(hashlib.blake2b(b"".join(digests), digest_size=8).digest())
 
 
-def _whole(group: _Group, digest: int) -> bytes:
+def _encode_full_list(group: _Group, digest: int) -> bytes:
     entries = [member.entry for member in group.members.values()]
     return pb.GroupChange(whole=True, joined=entries, digest=digest).SerializeToString()
 
 
-def _tell(member: _Member, change: bytes, digest: int) -> None:
+def _notify(member: _Member, change: bytes, digest: int) -> None:
     member.known = digest
     member.stream.notify(pb.Notification(group_changed=change))
     member.stream.account(len(change))

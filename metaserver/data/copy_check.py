@@ -1,4 +1,4 @@
-"""Checks that a compaction keeps the bytes, for a session that may only append to the file (docs/internals/objects.md,
+"""Verifies that a compaction preserves the data, for a session that may only append to the file (docs/internals/objects.md,
 "Compaction").
 
 The leader reads the old extents and the new slice from the store, and compares them. The result stays true: slices are
@@ -26,7 +26,7 @@ from keelfs.metaserver.session.turns import Share
 from keelfs.protos.url_limits import READ_BYTES_MAX
 
 _READS_AT_ONCE: Final = 8
-#: What one read of the store is charged to the identity's share.
+#: The time that is charged to the identity's share for each read from the store.
 _READ_S: Final = 0.0005
 
 
@@ -51,26 +51,26 @@ class CopyCheck:
         for start in range(0, size, width):
             expected, parts = bytearray(min(width, size - start)), windows[start]
             for first in range(0, len(parts), _READS_AT_ONCE):
-                some = parts[first : first + _READS_AT_ONCE]
-                for part, data in zip(some, await asyncio.gather(*map(self._old, some)), strict=True):
+                batch = parts[first : first + _READS_AT_ONCE]
+                for part, data in zip(batch, await asyncio.gather(*map(self._read_old, batch)), strict=True):
                     expected[part.pos - start : part.pos - start + part.length] = data
             if await self._read(op.slice, size, start, len(expected)) != expected:
-                raise FsError(errno.EPERM, f"slice {op.slice} is no copy of the bytes that it would replace in inode {op.ino}")
+                raise FsError(errno.EPERM, f"slice {op.slice} differs from the bytes that it would replace in inode {op.ino}")
 
     def _parts(self, chunk: bytes, op: CompactChunk, width: int) -> Iterator[Extent]:
-        """The old extents, cut so that each is in one block and one window. `pos` is the place in the new slice."""
+        """Yield the old extents, split at block and window boundaries. Their `pos` is the offset in the new slice."""
         base = 0
         for pos, length in op.ranges:
-            yield extents.zeros(0, 0)  # a range without extents is work too
-            for one in extents.within(chunk, pos, pos + length):
-                at, off, left = base + one.pos - pos, one.off, one.length
-                while left:
-                    step = min(left, width - at % width, self.block_bytes - off % self.block_bytes)
-                    yield one._replace(pos=at, off=off, length=step)
-                    at, off, left = at + step, off + step, left - step
+            yield extents.zeros(0, 0)  # lets the caller pace itself even if the range has no extents
+            for extent in extents.within(chunk, pos, pos + length):
+                new_pos, off, remaining = base + extent.pos - pos, extent.off, extent.length
+                while remaining:
+                    step = min(remaining, width - new_pos % width, self.block_bytes - off % self.block_bytes)
+                    yield extent._replace(pos=new_pos, off=off, length=step)
+                    new_pos, off, remaining = new_pos + step, off + step, remaining - step
             base += length
 
-    async def _old(self, part: Extent) -> bytes:
+    async def _read_old(self, part: Extent) -> bytes:
         if not part.inline:
             return await self._read(part.slice, part.size, part.off, part.length)
         stored = self.txn.get(keys.inline(part.slice))
@@ -79,9 +79,9 @@ class CopyCheck:
             raise FsError(errno.EAGAIN, f"inline slice {part.slice} is gone")
         return data
 
-    async def _read(self, number: int, size: int, off: int, length: int) -> bytes:
+    async def _read(self, slice_id: int, size: int, off: int, length: int) -> bytes:
         await self.share.turn(self.owner)
         self.share.charge(_READ_S)
         self.share.wake()
         index, start = divmod(off, self.block_bytes)
-        return await self.objects.read(Block(number, index, min(self.block_bytes, size - off + start)), start, length)
+        return await self.objects.read(Block(slice_id, index, min(self.block_bytes, size - off + start)), start, length)

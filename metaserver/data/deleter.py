@@ -1,7 +1,7 @@
-"""Works off the delete queue of volumes with presigned URLs, whose mounts cannot delete.
+"""Processes the delete queue for volumes with presigned URLs, whose mounts cannot delete objects.
 
-The leader takes slices as a mount would (session/delete_assignments.py), so the delete delay, mirrors and quarantines hold
-them back in the same way. After a failure it tries again when the assignment has lapsed. A new leader starts from the queue.
+The leader is assigned slices just like a mount (session/delete_assignments.py), so the delete delay, mirrors and quarantines
+apply in the same way. A failed deletion is retried when its assignment expires. A new leader needs only the queue.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from keelfs.metaserver.settings import is_presigned
 from keelfs.raft.errors import ReplicationError
 
 INTERVAL_S: Final = 2.0
-_SERVICE: Final = 0  # in place of a session
+_SERVICE: Final = 0  # the session number that stands for the service itself
 _QUEUE_READ: Final = 1000
 
 _log = get_logger(__name__)
@@ -45,35 +45,39 @@ class Deleter:
     async def run(self) -> None:
         """Delete the queued slices of presigned volumes. Each volume has its own workers, so none waits for another's store.
         Their number grows with its backlog."""
-        workers: dict[asyncio.Task[None], int] = {}  # with their volumes
+        workers: dict[asyncio.Task[None], int] = {}  # task -> volume
         async with asyncio.TaskGroup() as group:
             while True:
                 await asyncio.sleep(INTERVAL_S)
                 workers = {task: number for task, number in workers.items() if not task.done()}
                 running = Counter(workers.values())
-                async for volume in paced(self._waiting()):
+                async for volume in paced(self._volumes_with_deletions()):
                     if volume.is_live and is_presigned(volume.settings_json):
-                        wanted = max(min(self.deletes.backlog(volume.id), ASSIGNED_MAX) // TAKE_DEFAULT, 1)
-                        for _ in range(wanted - running[volume.id]):
-                            workers[group.create_task(self._work_off(volume))] = volume.id
+                        worker_count = max(min(self.deletes.backlog(volume.id), ASSIGNED_MAX) // TAKE_DEFAULT, 1)
+                        for _ in range(worker_count - running[volume.id]):
+                            workers[group.create_task(self._drain(volume))] = volume.id
                             await asyncio.sleep(0)  # each request scans the queue
 
-    def _waiting(self) -> list[Volume]:
-        """The volumes that have slices in the queue; all if it is too long to tell."""
-        queued = [one.volume for one in islice(reads.pending_deletions(self.txn), _QUEUE_READ)]
-        numbers = set(queued)
-        return [one for one in reads.volumes(self.txn) if one.id in numbers or len(queued) == _QUEUE_READ] if queued else []
+    def _volumes_with_deletions(self) -> list[Volume]:
+        """Return the volumes that have slices in the queue, or all volumes if the queue is too long to scan."""
+        queued = [deletion.volume for deletion in islice(reads.pending_deletions(self.txn), _QUEUE_READ)]
+        if not queued:
+            return []
+        volume_ids = set(queued)
+        return [volume for volume in reads.volumes(self.txn) if volume.id in volume_ids or len(queued) == _QUEUE_READ]
 
-    async def _work_off(self, volume: Volume) -> None:
+    async def _drain(self, volume: Volume) -> None:
         """Delete batches of a volume's slices until none is due or one fails."""
         try:
             while True:
                 async with self.share.step(self.deletes.backlog(volume.id)):
-                    pending = [(one.slice, one.size) for one in self.deletes.assign(_SERVICE, volume.id, TAKE_DEFAULT)]
-                if not pending or not (gone := await self.objects(volume.id).delete(pending)):
+                    pending = [
+                        (deletion.slice, deletion.size) for deletion in self.deletes.assign(_SERVICE, volume.id, TAKE_DEFAULT)
+                    ]
+                if not pending or not (deleted_slices := await self.objects(volume.id).delete(pending)):
                     return
                 async with self.share.step(self.deletes.backlog(volume.id)):
-                    if (await self.writes.call(FinishDeletes(tuple(gone)), overtakes=True)).errno:
+                    if (await self.writes.call(FinishDeletes(tuple(deleted_slices)), overtakes=True)).errno:
                         return
         except (FsError, CorruptState, ReplicationError) as error:
             _log.warning("cannot delete the objects of deleted files yet", volume=volume.name, why=str(error))

@@ -1,10 +1,11 @@
-"""Answers the requests with which a mount reaches objects without keys.
+"""Answers the requests through which a mount accesses objects without store credentials.
 
 Rules
  - A request names a byte of a file, or a slice that is allocated to the session. The server derives the object's name.
- - A confined session gets no URL for a block with bytes that it may not read (readable.py). The server reads its part for it.
+ - A confined session gets no URL for a block with bytes that it may not read (readable.py). Instead, the server reads the
+   permitted range on its behalf.
  - A request may wait for keys or for the store, so each has a task. A session has at most REQUESTS_MAX of them.
- - The threads of a store serve their queue in order. So an identity and its tokens get only RUNNING_MAX places in it.
+ - A store's thread pool is first in, first out. So an identity and its tokens get only RUNNING_MAX slots in its queue.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX, is_checkable
 
-#: What a request is charged to its identity's share: about the time to sign a full answer.
+#: The time that is charged to the identity's share for each request. Signing a full response takes about this long.
 _REQUEST_S: Final = 0.0005
-#: Requests of one kind for one volume: of an identity, of its tokens for one directory, and of one token.
+#: Limits on concurrent requests of one kind in one volume: per identity, per directory of its tokens, and per token.
 RUNNING_MAX: Final = (32, 16, 16)
 _TASK_BYTES: Final = 2048
 
@@ -56,15 +57,15 @@ class ObjectRequests:
         self._resources = resources
         self._txn = txn
         self._tasks = BackgroundTasks()
-        self._under_way: Counter[int] = Counter()  # by session
-        self._places: WeakValueDictionary[tuple[StreamBudget, int, str], asyncio.Semaphore] = WeakValueDictionary()
+        self._in_flight: Counter[int] = Counter()  # by session
+        self._slots: WeakValueDictionary[tuple[StreamBudget, int, str], asyncio.Semaphore] = WeakValueDictionary()
 
     def begin(self, stream: Stream, request: pb.Request, damaged: Callable[[str, CorruptState], FsError]) -> None:
-        """Answer a request of ANSWERS soon. Raises FsError."""
-        if self._under_way[stream.session] >= REQUESTS_MAX:
-            raise FsError(errno.EAGAIN, f"the session has {REQUESTS_MAX} requests for objects under way")
-        self._under_way[stream.session] += 1
-        raw = request.SerializeToString()  # it waits encoded
+        """Start a task that answers the request, whose kind must be in ANSWERS. Raises FsError."""
+        if self._in_flight[stream.session] >= REQUESTS_MAX:
+            raise FsError(errno.EAGAIN, f"the session already has {REQUESTS_MAX} object requests in flight")
+        self._in_flight[stream.session] += 1
+        raw = request.SerializeToString()  # a decoded request could take far more memory while it waits
         stream.lane.suspend(_TASK_BYTES + len(raw))
         self._tasks.start(self._answer(stream, request.id, request.WhichOneof("op") or "", raw, damaged))
 
@@ -84,11 +85,11 @@ class ObjectRequests:
         return stores.of_volume(volume.name, mirror.settings_for_mount(self._txn, volume), cluster)
 
     async def _run(self, stream: Stream, kind: str, raw: bytes) -> pb.Response:
-        """Wait for a place and a turn, and make the answer."""
-        async with contextlib.AsyncExitStack() as places:
+        """Wait for a free slot and for the identity's turn, then execute the request."""
+        async with contextlib.AsyncExitStack() as slots:
             for budget in reversed(stream.budget.levels):
-                new = asyncio.Semaphore(RUNNING_MAX[len(budget.above)])
-                await places.enter_async_context(self._places.setdefault((budget, stream.volume, kind), new))
+                semaphore = asyncio.Semaphore(RUNNING_MAX[len(budget.above)])
+                await slots.enter_async_context(self._slots.setdefault((budget, stream.volume, kind), semaphore))
             if stream.ending is not None:
                 return pb.Response()
             await stream.lane.share.turn(stream.lane.token)
@@ -108,97 +109,114 @@ class ObjectRequests:
             wire.encode_error(stream.frame, request_id, error)
         except CorruptState as damage:
             wire.encode_error(stream.frame, request_id, damaged(kind, damage))
-        except wire.FrameError as error:  # encoding it again has made it longer
+        except wire.FrameError as error:  # re-encoding has pushed the request over a limit
             stream.end(broken(str(error)))
         except Exception as error:
             self._resources.on_fatal(error)
         stream.lane.release(_TASK_BYTES + len(raw))
-        self._under_way[stream.session] -= 1
-        if not self._under_way[stream.session]:
-            del self._under_way[stream.session]
+        self._in_flight[stream.session] -= 1
+        if not self._in_flight[stream.session]:
+            del self._in_flight[stream.session]
         stream.wake()
 
-    async def probe_store(self, stream: Stream, m: pb.ProbeStore) -> pb.Response:
+    async def probe_store(self, stream: Stream, request: pb.ProbeStore) -> pb.Response:
         relaying = stream.guard is not None and not stream.guard.subtree.is_whole
-        return pb.Response(urls=[await self.objects(stream.volume).probe(writing=m.writing, relaying=relaying)])
+        return pb.Response(urls=[await self.objects(stream.volume).probe(writing=request.writing, relaying=relaying)])
 
-    async def slice_urls(self, stream: Stream, m: pb.SliceUrls) -> pb.Response:
-        if slice_allocations.range_of(slice_allocations.of_session(self._txn, stream.session), m.slice) is None:
-            raise FsError(errno.ESTALE, f"slice {m.slice} is not allocated to the session")
+    async def slice_urls(self, stream: Stream, request: pb.SliceUrls) -> pb.Response:
+        if slice_allocations.range_of(slice_allocations.of_session(self._txn, stream.session), request.slice) is None:
+            raise FsError(errno.ESTALE, f"slice {request.slice} is not allocated to the session")
         block_bytes = self._block_bytes(stream)
         # A URL is for one length, and compressed blocks differ in length.
         is_compressed = "compression" in settings.encodings_in(reads.volume(self._txn, stream.volume).settings_json)
-        count = min(BLOCKS_MAX if m.size == block_bytes and not is_compressed else 1, CHUNK_BYTES // block_bytes - m.block)
-        if count < 1 or not 0 < m.size <= block_bytes:
-            raise FsError(errno.EINVAL, f"a slice has no block {m.block} of {m.size} bytes")
-        if m.storage_class and not new_data.is_allowed(self._txn, stream.volume, m.storage_class):
+        count = min(
+            BLOCKS_MAX if request.size == block_bytes and not is_compressed else 1, CHUNK_BYTES // block_bytes - request.block
+        )
+        if count < 1 or not 0 < request.size <= block_bytes:
+            raise FsError(errno.EINVAL, f"a slice has no block {request.block} of {request.size} bytes")
+        if request.storage_class and not new_data.is_allowed(self._txn, stream.volume, request.storage_class):
             raise FsError(errno.EACCES, "no policy of the volume names this storage class for new data")
-        blocks = [Block(m.slice, m.block + ahead, m.size) for ahead in range(count)]
-        objects, writing = self.objects(stream.volume), self._is_unused(stream, m.slice)
-        urls = await objects.sign(blocks, writing=writing, stored_bytes=m.stored_bytes, storage_class=m.storage_class)
+        blocks = [Block(request.slice, request.block + ahead, request.size) for ahead in range(count)]
+        objects, writing = self.objects(stream.volume), self._is_unused(stream, request.slice)
+        urls = await objects.sign(
+            blocks, writing=writing, stored_bytes=request.stored_bytes, storage_class=request.storage_class
+        )
         return pb.Response(urls=urls)
 
-    async def file_urls(self, stream: Stream, m: pb.FileUrls) -> pb.Response:
-        blocks = await self._readable_blocks(stream, m)
+    async def file_urls(self, stream: Stream, request: pb.FileUrls) -> pb.Response:
+        blocks = await self._readable_blocks(stream, request)
         return pb.Response(urls=await self.objects(stream.volume).sign(blocks, writing=False))
 
-    async def check_blocks(self, stream: Stream, m: pb.CheckBlocks) -> pb.Response:
-        return pb.Response(readable_blocks=len(await self._readable_blocks(stream, m)))
+    async def check_blocks(self, stream: Stream, request: pb.CheckBlocks) -> pb.Response:
+        return pb.Response(readable_blocks=len(await self._readable_blocks(stream, request)))
 
-    async def _readable_blocks(self, stream: Stream, m: pb.FileUrls | pb.CheckBlocks) -> list[Block]:
-        """The consecutive blocks from `m.block` on that the session may read in full."""
-        chunk, extent = self._extent(stream, m)
+    async def _readable_blocks(self, stream: Stream, request: pb.FileUrls | pb.CheckBlocks) -> list[Block]:
+        """Return the consecutive blocks, starting at `request.block`, that the session may read in full."""
+        chunk, extent = self._extent(stream, request)
         guard, block_bytes = stream.guard, self._block_bytes(stream)
-        used = range(extent.off, extent.off + extent.length)
-        if not used.start // block_bytes <= m.block <= used[-1] // block_bytes:
-            raise _stale(m)
+        extent_range = range(extent.off, extent.off + extent.length)
+        if not extent_range.start // block_bytes <= request.block <= extent_range[-1] // block_bytes:
+            raise _stale(request)
         blocks: list[Block] = []
-        for start in range(m.block * block_bytes, used.stop, block_bytes)[:BLOCKS_MAX]:
-            held = range(start, min(start + block_bytes, extent.size))
-            is_readable = guard is None or guard.subtree.is_whole or (held[0] in used and held[-1] in used)
-            if guard is not None and not is_readable and not blocks:  # one search for a request
-                is_readable = await readable.covers(guard, stream.lane.share, m.ino, chunk, m.slice, held)
+        for start in range(request.block * block_bytes, extent_range.stop, block_bytes)[:BLOCKS_MAX]:
+            block_range = range(start, min(start + block_bytes, extent.size))
+            is_readable = (
+                guard is None or guard.subtree.is_whole or (block_range[0] in extent_range and block_range[-1] in extent_range)
+            )
+            if guard is not None and not is_readable and not blocks:  # search at most once per request
+                is_readable = await readable.covers(guard, stream.lane.share, request.ino, chunk, request.slice, block_range)
             if not is_readable:
                 break
-            blocks.append(Block(m.slice, start // block_bytes, len(held)))
+            blocks.append(Block(request.slice, start // block_bytes, len(block_range)))
         return blocks
 
-    async def read_block(self, stream: Stream, m: pb.ReadBlock) -> pb.Response:
-        _, extent = self._extent(stream, m)
+    async def read_block(self, stream: Stream, request: pb.ReadBlock) -> pb.Response:
+        _, extent = self._extent(stream, request)
         block_bytes = self._block_bytes(stream)
-        if not 0 < m.length <= min(READ_BYTES_MAX, block_bytes - m.start):
-            raise FsError(errno.EINVAL, f"read 1 to {READ_BYTES_MAX} bytes of one block")
-        base = m.block * block_bytes
-        if not extent.off <= base + m.start <= extent.off + extent.length - m.length:
-            raise _stale(m)
-        block = Block(m.slice, m.block, min(block_bytes, extent.size - base))
-        return pb.Response(data=await self.objects(stream.volume).read(block, m.start, m.length))
+        if not 0 < request.length <= min(READ_BYTES_MAX, block_bytes - request.start):
+            raise FsError(errno.EINVAL, f"a read must cover 1 to {READ_BYTES_MAX} bytes of one block")
+        base = request.block * block_bytes
+        if not extent.off <= base + request.start <= extent.off + extent.length - request.length:
+            raise _stale(request)
+        block = Block(request.slice, request.block, min(block_bytes, extent.size - base))
+        return pb.Response(data=await self.objects(stream.volume).read(block, request.start, request.length))
 
-    async def check_copy(self, stream: Stream, m: pb.CheckCopy) -> pb.Response:
-        """Check that a compaction's slice has the bytes that it replaces, and return a proof. Also for direct access."""
-        inode, guard = footprint.find(self._txn, m.ino), stream.guard
+    async def check_copy(self, stream: Stream, request: pb.CheckCopy) -> pb.Response:
+        """Verify that a compaction's slice equals the data that it replaces, and return a proof.
+
+        This also works for volumes with direct data access.
+        """
+        inode, guard = footprint.find(self._txn, request.ino), stream.guard
         if inode is None or inode.volume != stream.volume or (guard is not None and not guard.may_read(inode)):
-            raise gone(m.ino)
+            raise gone(request.ino)
         contents.require_regular(inode)
-        change = pb.CompactChunk(ino=m.ino, chunk=m.chunk, slice=m.slice, pos=m.pos, len=m.len, digest=m.digest)
+        change = pb.CompactChunk(
+            ino=request.ino, chunk=request.chunk, slice=request.slice, pos=request.pos, len=request.len, digest=request.digest
+        )
         op = wire.accept(pb.Request(compact_chunk=change), "compact_chunk")
         assert isinstance(op, CompactChunk)
-        slice_allocations.prepare(self._txn, stream.session, [SliceUse(m.slice)])  # or it could guess the bytes of any slice
-        chunk = slices.chunk_at(self._txn, inode, m.chunk)
-        compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))  # before any use of the store
+        # The slice must be allocated to this session. Otherwise the session could test guesses about the contents of any slice.
+        slice_allocations.prepare(self._txn, stream.session, [SliceUse(request.slice)])
+        chunk = slices.chunk_at(self._txn, inode, request.chunk)
+        compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))  # fail before reading the store
         volume = reads.volume(self._txn, stream.volume)
         # The session must have had no URL for this slice in a second store, where it could put other bytes.
-        if not is_checkable(m.slice):
-            raise FsError(errno.EPERM, f"slice {m.slice} has no number for a checked copy")
-        if m.slice < settings.store_since(volume.settings_json):
-            raise FsError(errno.EAGAIN, f"slice {m.slice} was allocated before the volume moved to another store; copy again")
+        if not is_checkable(request.slice):
+            raise FsError(errno.EPERM, f"slice {request.slice} is not among the slice numbers for checked copies")
+        if request.slice < settings.store_since(volume.settings_json):
+            raise FsError(
+                errno.EAGAIN, f"slice {request.slice} was allocated before the volume moved to another store; copy again"
+            )
         objects, lane = self._objects_of(volume), stream.lane
         check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.token)
         await check.require_same(chunk, op)
         return pb.Response(proof=b"" if guard is None else guard.proof(change))
 
     def _is_unused(self, stream: Stream, number: int) -> bool:
-        """Whether a slice is the session's and unused. A used one is no error: a read may overtake the commit's answer."""
+        """Whether a slice is allocated to the session and not yet committed.
+
+        A committed slice is not an error, because the client may read it before the commit's response arrives.
+        """
         try:
             slice_allocations.prepare(self._txn, stream.session, [SliceUse(number)])
         except FsError:
@@ -208,24 +226,24 @@ class ObjectRequests:
     def _block_bytes(self, stream: Stream) -> int:
         return block_bytes_of(reads.volume(self._txn, stream.volume).settings_json)
 
-    def _extent(self, stream: Stream, m: pb.FileUrls | pb.CheckBlocks | pb.ReadBlock) -> tuple[bytes, Extent]:
-        """The chunk and the extent at the request's offset. Raises FsError unless the extent is of the request's slice."""
-        inode = reads.getattr(self._txn, m.ino)
+    def _extent(self, stream: Stream, request: pb.FileUrls | pb.CheckBlocks | pb.ReadBlock) -> tuple[bytes, Extent]:
+        """Return the chunk and the extent at the request's offset. Raises FsError if the extent refers to another slice."""
+        inode = reads.getattr(self._txn, request.ino)
         if inode.volume != stream.volume or (stream.guard is not None and not stream.guard.may_read(inode)):
-            raise gone(m.ino)  # the state may have changed since the guard saw the request
-        if not inode.is_reg or m.offset >= inode.size:
-            raise _stale(m)
-        chunk = slices.chunk_at(self._txn, inode, m.offset // CHUNK_BYTES)
-        extent = extents.covering(chunk, m.offset % CHUNK_BYTES)
-        if extent is None or extent.slice != m.slice or extent.slice == ZEROS or extent.inline:
-            raise _stale(m)
+            raise gone(request.ino)  # the state may have changed since the guard saw the request
+        if not inode.is_reg or request.offset >= inode.size:
+            raise _stale(request)
+        chunk = slices.chunk_at(self._txn, inode, request.offset // CHUNK_BYTES)
+        extent = extents.covering(chunk, request.offset % CHUNK_BYTES)
+        if extent is None or extent.slice != request.slice or extent.slice == ZEROS or extent.inline:
+            raise _stale(request)
         if not 0 < extent.length <= extent.size - extent.off:
-            raise CorruptState(f"inode {m.ino} has an extent outside its slice {m.slice}")
+            raise CorruptState(f"inode {request.ino} has an extent outside its slice {request.slice}")
         return chunk, extent
 
 
-def _stale(m: pb.FileUrls | pb.CheckBlocks | pb.ReadBlock) -> FsError:
-    return FsError(errno.ESTALE, f"inode {m.ino} has other data at byte {m.offset}")
+def _stale(request: pb.FileUrls | pb.CheckBlocks | pb.ReadBlock) -> FsError:
+    return FsError(errno.ESTALE, f"inode {request.ino} has other data at byte {request.offset}")
 
 
 ANSWERS: Final[dict[str, Callable[[ObjectRequests, Stream, Any], Awaitable[pb.Response]]]] = {

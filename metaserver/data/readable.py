@@ -3,8 +3,8 @@
 A block can hold bytes of other files (packs, copy_file_range) and bytes that were overwritten or cut off. So the session gets a
 URL only if every byte of the block is part of a file that it may read.
 
-The state does not list the files of a pack. But one mount created them in a row, so they are searched among the neighbouring
-inode numbers. If the search misses one, the session reads through the server, which is only slower.
+The state does not list the files of a pack. But one mount created them consecutively, so the search checks the neighboring
+inode numbers. If it misses a file, the session reads through the server, which is slower but still correct.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from keelfs.core.data import extents, slices
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.session.turns import Share
 
-#: A step looks at one inode or one extent.
+#: The limit on steps per search. A step examines one inode or one extent.
 STEPS_MAX: Final = 8192
 #: The search in one direction ends after this many inodes in a row that are not in the pack.
 _GAP_MAX: Final = 256
@@ -26,33 +26,35 @@ _GAP_MAX: Final = 256
 _RECORD_BYTES_MAX: Final = 4096
 
 
-async def covers(guard: Guard, share: Share, ino: int, chunk: bytes, slice_id: int, wanted: range) -> bool:
-    """Whether the session may read these bytes of a slice. `chunk`: the extents of the readable file `ino` that refer to it."""
+async def covers(guard: Guard, share: Share, ino: int, chunk: bytes, slice_id: int, byte_range: range) -> bool:
+    """Whether the session may read `byte_range` of a slice. `chunk` is a chunk of the readable file `ino` that uses
+    the slice.
+    """
     ends: dict[int, int] = {}
-    reached = wanted.start
+    covered_until = byte_range.start
     async for first, end in share.paced(islice(_ranges(guard, ino, chunk, slice_id), STEPS_MAX)):
-        start = max(first, wanted.start)
+        start = max(first, byte_range.start)
         ends[start] = max(end, ends.get(start, 0))
-        while ends.get(reached, 0) > reached:
-            reached = ends[reached]
-        if reached >= wanted.stop:
+        while ends.get(covered_until, 0) > covered_until:
+            covered_until = ends[covered_until]
+        if covered_until >= byte_range.stop:
             return True
     return False
 
 
 def _ranges(guard: Guard, ino: int, chunk: bytes, slice_id: int) -> Iterator[tuple[int, int]]:
-    """Start and end of readable ranges of the slice, and an empty range for each step that finds none."""
+    """Yield (start, end) for each readable range of the slice, and an empty range for each step that finds none."""
     yield from extents.used_ranges(chunk, slice_id)
     if not slices.further_owners(guard.txn, slice_id):
         return
     for direction in (1, -1):
-        at = last = ino
-        while abs(at - last) < _GAP_MAX and at + direction > 0:
-            at += direction
+        neighbor = last_hit = ino
+        while abs(neighbor - last_hit) < _GAP_MAX and neighbor + direction > 0:
+            neighbor += direction
             yield 0, 0
-            value = guard.txn.get(keys.chunk(at, 0))
-            if value is not None and len(value) <= _RECORD_BYTES_MAX and (used := list(extents.used_ranges(value, slice_id))):
-                inode = footprint.find(guard.txn, at)
+            value = guard.txn.get(keys.chunk(neighbor, 0))
+            if value is not None and len(value) <= _RECORD_BYTES_MAX and (ranges := list(extents.used_ranges(value, slice_id))):
+                inode = footprint.find(guard.txn, neighbor)
                 if inode is not None and guard.may_read(inode):
-                    last = at
-                    yield from used
+                    last_hit = neighbor
+                    yield from ranges

@@ -1,9 +1,10 @@
 """The leader's probes of the volumes' stores, which are evidence for the cluster's health.
 
 Rules
- - A read probes one volume. A write probes a whole store, and is made when a mount reports errors, and then until it works.
- - Servers may have read-only keys on purpose. So a denied write is a failure only if they sign the mounts' uploads, or if this
-   leader could write before. To learn that, it writes once to each store that is in use.
+ - A read probes one volume, and a write probes a whole store. Write probes start when a mount reports errors, and repeat until
+   one succeeds.
+ - Servers may have read-only credentials on purpose. So a denied write is a failure only if the servers sign the mounts'
+   uploads, or if this leader was able to write earlier. To find that out, it writes once to each store that is in use.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def store_of(volume: Volume) -> str:
 
 
 class Round(NamedTuple):
-    """One round of probes. `used`: the volumes with sessions. `suspected`: those whose mounts report errors of the store."""
+    """One round of probes. `used` has the volumes with sessions, `suspected` the volumes whose mounts report store errors."""
 
     number: int
     used: set[int]
@@ -44,7 +45,7 @@ class _Probe:
 
     pending_since_s: float | None = None
     error: FsError | None = None
-    failing_since_s: float = 0.0  # with `error`
+    failing_since_s: float = 0.0  # valid only if `error` is set
     has_worked: bool = False  # only for reads
 
     def finish(self, error: FsError | None) -> None:
@@ -72,24 +73,24 @@ class _Store:
     write: _Probe = field(default_factory=_Probe)
     written_in_round: int = -1
     should_be_writable: bool | None = None  # by this server; None: not known yet
-    answered_s: float = 0.0  # a read of any volume
+    answered_s: float = 0.0  # when a read of any of its volumes last succeeded
 
 
 class StoreProbes:
-    """Makes the probes of one leadership, and keeps their results."""
+    """Runs the probes during one leadership, and keeps their results."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._reads = defaultdict[int, _Probe](_Probe)  # by volume
         self._stores = defaultdict[str, _Store](_Store)
-        self._writers: dict[int, str] = {}  # the volumes that can probe a store with a write, and that store
+        self._writers: dict[int, str] = {}  # volume -> store URL, for volumes that can run a write probe
 
     def evidence(self, volume: Volume) -> admin_pb2.StoreEvidence:
-        """The longest failure or wait of a volume's probes; without `error` if there is none."""
+        """Describe the volume's probe that has been failing or pending longest. `error` is empty if there is none."""
         if (read := self._reads.get(volume.id)) is None:
             return admin_pb2.StoreEvidence()
         store, now_s = self._stores[store_of(volume)], self._clock()
-        # A read may only be waiting behind those of thousands of other volumes.
+        # While the store answers other reads, this one may merely be queued behind thousands of other volumes.
         evidence = read.evidence(now_s, "read", excused_until_s=store.answered_s)
         if read.has_worked:
             evidence = max(evidence, store.write.evidence(now_s, "write"), key=lambda probe: probe.failing_s)
@@ -102,20 +103,20 @@ class StoreProbes:
         return read is not None and read.has_worked and (read.error is None or read.error.errno == errno.ENOSPC)
 
     def failing(self, *, never_read_too: bool) -> set[int]:
-        """The volumes whose last read has failed, and one volume of each store whose last write has."""
-        unread = {volume for volume, read in self._reads.items() if read.error and (read.has_worked or never_read_too)}
+        """Return the volumes whose last read failed, plus one volume for each store whose last write failed."""
+        unreadable = {volume for volume, read in self._reads.items() if read.error and (read.has_worked or never_read_too)}
         writers = {url: volume for volume, url in self._writers.items() if self._stores[url].write.error}
-        return unread.union(writers.values())
+        return unreadable.union(writers.values())
 
     def forget(self, volume: int) -> None:
         self._reads.pop(volume, None)
         self._writers.pop(volume, None)
 
     async def read(self, volume: Volume, objects: VolumeObjects) -> list[pb.StoreOwner | None]:
-        """Read a volume's ownership records. Returns none if that fails."""
+        """Read a volume's ownership records. Returns an empty list on failure."""
         read, store = self._reads[volume.id], self._stores[store_of(volume)]
         read.pending_since_s = self._clock()
-        self._writers.pop(volume.id, None)  # it may have lost its store
+        self._writers.pop(volume.id, None)  # the store may have been adopted by another owner
         try:
             records = await objects.owners()
             is_full = bool(records) and await objects.lacks_space()

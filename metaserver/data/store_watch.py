@@ -3,8 +3,8 @@
 Rules
  - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
    (`store_lost`), so the next leader knows it too. An adoption removes the setting, as does a record that names the volume.
- - A store that does not answer, or has no record, changes nothing, but is evidence for the cluster's health. For that, stores
-   without sessions are read too, less often (store_probes.py).
+ - An unreachable store or a missing record does not affect the volume, but is reported in the cluster's health. For that
+   purpose, stores without sessions are also probed, though less often (store_probes.py).
  - The servers may lack the store's keys, so mounts read the record too. A mount's report bars only its own session.
  - Changes that a mount has made under a lease are accepted, because its programs have seen them succeed. Leases are recalled.
 """
@@ -58,8 +58,8 @@ class StoreWatch:
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
         self._txn = resources.store
-        self._lost: dict[int, str] = {}  # why, by volume
-        self._reported: dict[int, tuple[int, str]] = {}  # the volume and why, by session
+        self._lost: dict[int, str] = {}  # volume -> error message
+        self._reported: dict[int, tuple[int, str]] = {}  # session -> (volume, error message)
         self.probes: Final = StoreProbes(resources.clock)
 
     @property
@@ -82,24 +82,24 @@ class StoreWatch:
         return "" if is_allowed else self.why_barred(volume, item.session)
 
     def unconfirmed_reports(self) -> Iterator[tuple[int, str]]:
-        """One session and its report for each volume about which the leader knows nothing itself."""
-        by_volume = {volume: (session, why) for session, (volume, why) in self._reported.items()}
+        """Yield one (session, message) for each volume whose reported adoption the leader can neither confirm nor refute."""
+        by_volume = {volume: (session, message) for session, (volume, message) in self._reported.items()}
         for volume, report in by_volume.items():
             if volume not in self._lost and not self.probes.has_found_record(volume):
                 yield report
 
     def report(self, session: LiveSession, record: pb.StoreOwner) -> None:
         """Record that a mount has found this foreign ownership record. An empty record withdraws its report."""
-        owner = self._stranger(record, session.volume) if record.cluster else ""
+        owner = self._foreign_owner(record, session.volume) if record.cluster else ""
         if not owner:
             self.drop_session(session.id)
             return
         text = lost_text(reads.volume(self._txn, session.volume).name, owner)
-        why = f"reported by session {session.id}, whose writes are refused: {text}"
+        message = f"reported by session {session.id}, whose writes are refused: {text}"
         if not session.has_reported_store:
-            _log.error("a mount reports that its store was adopted by another owner", identity=session.identity, why=why)
+            _log.error("a mount reports that its store was adopted by another owner", identity=session.identity, why=message)
         session.has_reported_store = True
-        self._reported[session.id] = session.volume, why
+        self._reported[session.id] = session.volume, message
 
     def drop_session(self, session: int) -> None:
         self._reported.pop(session, None)
@@ -107,25 +107,27 @@ class StoreWatch:
     def load(self) -> None:
         with contextlib.suppress(CorruptState):
             for volume in reads.volumes(self._txn):
-                self._follow(volume)
+                self._update_from_settings(volume)
 
     async def run(self, buckets: Buckets, sessions: Sessions, writes: Writes) -> None:
         """Check the stores' owners regularly. Each volume has its own task, so that none waits for another's store."""
-        looking: dict[int, asyncio.Task[None]] = {}
+        checks: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            for turn in itertools.count():
+            for round_number in itertools.count():
                 await asyncio.sleep(INTERVAL_S)
-                looking = {number: task for number, task in looking.items() if not task.done()}
-                current, now_s = Round(turn, set(), set()), self._resources.clock()
+                checks = {number: task for number, task in checks.items() if not task.done()}
+                current = Round(round_number, set(), set())
+                now_s = self._resources.clock()
                 async for session in paced(list(sessions)):
                     current.used.add(session.volume)
                     if session.reports.recent(now_s).store_errors:
                         current.suspected.add(session.volume)
-                due, includes_idle = {*self._lost, *current.used}, turn % _IDLE_ROUNDS == 0
+                due = {*self._lost, *current.used}
+                includes_idle = round_number % _IDLE_ROUNDS == 0
                 if includes_idle:
                     due |= await self._one_per_idle_store(due)
-                for number in (due | self.probes.failing(never_read_too=includes_idle)) - looking.keys():
-                    looking[number] = group.create_task(self._look(buckets, writes, number, current, group))
+                for number in (due | self.probes.failing(never_read_too=includes_idle)) - checks.keys():
+                    checks[number] = group.create_task(self._check_owner(buckets, writes, number, current, group))
                     await asyncio.sleep(0)
 
     async def _one_per_idle_store(self, used: set[int]) -> set[int]:
@@ -136,17 +138,21 @@ class StoreWatch:
                     by_store[store] = volume.id
         return set(by_store.values()) - used
 
-    async def _look(self, buckets: Buckets, writes: Writes, number: int, current: Round, group: asyncio.TaskGroup) -> None:
-        """Probe a volume's store and record its owner. Look again after that, because an adoption may have crossed it."""
+    async def _check_owner(
+        self, buckets: Buckets, writes: Writes, number: int, current: Round, group: asyncio.TaskGroup
+    ) -> None:
+        """Probe a volume's store and record its owner. After a change, probe again in case an adoption raced with it."""
         try:
             while (volume := reads.volume(self._txn, number)).is_live:
                 cluster = moves.owner_id(self._txn, number, self._resources.cluster_id())
                 objects = buckets.of_volume(volume.name, volume.settings_json, cluster)
                 if not (records := await self.probes.read(volume, objects)):
                     return
-                if not any(records):  # in its own task, so that a write that hangs does not hide an adoption
+                # The write probe gets its own task, so that a hanging write cannot hide an adoption.
+                if not any(records):
                     group.create_task(self.probes.write_if_due(volume, objects, current))
-                owner = next(filter(None, (self._stranger(record, number) for record in records if record is not None)), "")
+                foreign_owners = (self._foreign_owner(record, number) for record in records if record is not None)
+                owner = next(filter(None, foreign_owners), "")
                 if owner == store_lost(reads.volume(self._txn, number).settings_json):
                     return
                 if (await writes.call(ops.SetVolume(number, json.dumps({"store_lost": owner})))).errno:
@@ -157,12 +163,17 @@ class StoreWatch:
                 self._lost.pop(number, None)
                 self.probes.forget(number)
 
-    def _stranger(self, record: pb.StoreOwner, volume: int) -> str:
-        """The owner in a foreign record, for messages. Empty if it is the source that this cluster has replaced, and
-        the record is from before that: `keelfs mirror promote` has not adopted the objects yet."""
-        turn = succession.predecessor(self._txn)
-        is_promoted = turn is not None and turn.own == self._resources.cluster_id()
-        is_former = is_promoted and turn is not None and moves.owner_id(self._txn, volume, turn.cluster) == record.cluster
+    def _foreign_owner(self, record: pb.StoreOwner, volume: int) -> str:
+        """Describe the owner in a foreign record, for use in messages.
+
+        Returns "" if the record names this cluster's former source and predates the promotion. That only means that `keelfs
+        mirror promote` has not adopted the objects yet.
+        """
+        predecessor = succession.predecessor(self._txn)
+        is_promoted = predecessor is not None and predecessor.own == self._resources.cluster_id()
+        is_former = (
+            is_promoted and predecessor is not None and moves.owner_id(self._txn, volume, predecessor.cluster) == record.cluster
+        )
         if is_former and record.next_slice < numbers.counter(self._txn, keys.NEXT_SLICE):
             return ""
         return f"volume {record.name[:_ID_MAX]!r} of cluster {record.cluster[:_ID_MAX]!r}"
@@ -173,9 +184,9 @@ class StoreWatch:
 
     def reload(self, volume: int) -> None:
         with contextlib.suppress(FsError, CorruptState):
-            self._follow(reads.volume(self._txn, volume))
+            self._update_from_settings(reads.volume(self._txn, volume))
 
-    def _follow(self, volume: Volume) -> None:
+    def _update_from_settings(self, volume: Volume) -> None:
         if owner := store_lost(volume.settings_json):
             self._lost[volume.id] = lost_text(volume.name, owner)
             _log.error("a volume's store was adopted by another owner", why=self._lost[volume.id])

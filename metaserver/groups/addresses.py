@@ -27,16 +27,18 @@ def shifted(address: str, from_group: int, to_group: int) -> str:
 
 
 def of_group(resources: ServerResources, number: int) -> GroupAddresses:
-    """The addresses of a group on the nodes that it shares with this one. If there are none, a further group returns the first
-    group's addresses, so check `group` in the result."""
+    """Return the addresses of group `number` on the nodes that it shares with this server's group.
+
+    If they share no node, the result may be the first group's addresses instead, so check its `group`.
+    """
     own, members = resources.config.group, resources.members()
     record = catalog.group(resources.store, number)
-    shared = [one for one in members if number == FIRST or record is None or not record.nodes or one.name in record.nodes]
+    shared = [node for node in members if number == FIRST or record is None or not record.nodes or node.name in record.nodes]
     if not shared and FIRST not in (own, number):
         return of_group(resources, FIRST)
     shared = shared or list(members)  # a mirror's catalog has the names of its source's nodes
     return GroupAddresses(
         number,
-        tuple([shifted(one.client, own, number) for one in shared]),
-        tuple([shifted(one.admin, own, number) for one in shared]),
+        tuple([shifted(node.client, own, number) for node in shared]),
+        tuple([shifted(node.admin, own, number) for node in shared]),
     )

@@ -13,28 +13,28 @@ from keelfs.protos import admin_pb2, admin_pb2_grpc
 
 
 class UnknownGroup(MetaserverError):
-    """The group shares no node with this one, and the first group has not said yet where it is."""
+    """The group shares no node with this one, and the first group has not reported its addresses yet."""
 
 
 class GroupCalls:
-    """One leadership's calls to other Raft groups. Call `aclose` in any case."""
+    """One leadership's calls to other Raft groups. Always call `aclose` when done."""
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
-        self.told: dict[int, admin_pb2.RaftGroup] = {}  # by the first group
+        self.reported_groups: dict[int, admin_pb2.RaftGroup] = {}  # as last reported by the first group
         self._groups: dict[int, OtherCluster] = {}
 
     def learn(self, groups: Iterable[admin_pb2.RaftGroup]) -> None:
-        """Take the first group's list, which has all nodes."""
-        self.told = {one.number: one for one in groups}
+        """Store the first group's list of groups, which has the addresses of all their nodes."""
+        self.reported_groups = {group.number: group for group in groups}
 
     async def call(self, group: int, method: str, request: Any, timeout_s: float) -> Any:
         """Call a method of the Admin service. `timeout_s` is for each node. A call without an answer is repeated at the next
         node, so it must be idempotent. Raises CallFailed, UnknownGroup."""
-        near = addresses.of_group(self._resources, group)
-        nodes = dict.fromkeys(
-            (*(near.admin if near.group == group else ()), *self.told.get(group, admin_pb2.RaftGroup()).admin)
-        )
+        derived = addresses.of_group(self._resources, group)
+        shared_nodes = derived.admin if derived.group == group else ()
+        reported_nodes = self.reported_groups.get(group, admin_pb2.RaftGroup()).admin
+        nodes = dict.fromkeys((*shared_nodes, *reported_nodes))
         if not nodes:
             raise UnknownGroup(f"the addresses of Raft group {group} are unknown, because the first group does not answer")
         if group not in self._groups:

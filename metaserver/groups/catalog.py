@@ -1,4 +1,4 @@
-"""What every Raft group's leader does about the catalog: it keeps the places of its volumes true, and measures its load."""
+"""The catalog duties of every Raft group's leader: keeping its volumes' places up to date, and measuring its load."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-#: The first group holds a poll for so long if nothing changes.
+#: How long the first group keeps a poll open if nothing changes.
 POLL_S: Final = 2.0
-#: The wait between two surveys. A survey releases a reserved name that the survey before also found unused.
+#: The interval between surveys. A reserved name is released when two consecutive surveys find it unused.
 SURVEY_S: Final = 10.0
 #: The catalog consists of the keys with these prefixes.
 PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS, keys.REVOKED_TOKEN, keys.BACKUPS)
@@ -42,7 +42,7 @@ class GroupLeader(Protocol):
     def cpu_share(self) -> float: ...
 
     async def wait_for_proxies(self) -> None:
-        """Return when the proxies have applied all that this leader has."""
+        """Wait until the proxies have applied every entry that this leader has applied."""
 
 
 class Catalog(abc.ABC):
@@ -62,13 +62,13 @@ class Catalog(abc.ABC):
 
     @property
     def behind_s(self) -> float:
-        """The time for which this leader has failed to copy the catalog."""
+        """How long this leader has been failing to copy the catalog."""
         return 0.0
 
     @property
     @abc.abstractmethod
     def current_ns(self) -> int:
-        """The steady time before which this group's state has all changes of the catalog."""
+        """The steady time up to which this group's copy of the catalog is complete."""
 
     @abc.abstractmethod
     async def run(self) -> None:
@@ -80,10 +80,11 @@ class Catalog(abc.ABC):
 
     async def settle(self, name: str) -> bool:
         """Make the catalog agree with this group about a volume: register its place, or release it if the volume is gone.
-        Returns whether that is done. Otherwise a later survey tries again."""
+        Returns whether that succeeded. If not, a later survey retries."""
         try:
             op = self._correction(name)
-        except CorruptState as damage:  # the other volumes still need the survey, and its task also copies the grants
+        # Do not propagate: the other volumes still need the survey, and the same task copies the grants.
+        except CorruptState as damage:
             _log.error("the place of a volume is damaged; run `keelfs fsck --repair`", volume=name, damage=str(damage))
             return False
         if op is None:
@@ -103,19 +104,23 @@ class Catalog(abc.ABC):
 
     def _correction(self, name: str) -> SetPlace | None:
         txn = self._txn
-        here, listed = catalog.local_place(txn, name), catalog.place(txn, name)
-        if here == listed or not catalog.exists(txn) or catalog.home(txn, name) != catalog.own_group(txn):
+        local_place, catalog_place = catalog.local_place(txn, name), catalog.place(txn, name)
+        if local_place == catalog_place or not catalog.exists(txn) or catalog.home(txn, name) != catalog.own_group(txn):
             return None
-        if here is not None:
-            return None if listed is None and (here.group, here.moves) == (FIRST, 0) else here.op(name, How.REGISTER)
-        return None if listed is None else listed.op(name, How.RELEASE)
+        if local_place is not None:
+            return (
+                None
+                if catalog_place is None and (local_place.group, local_place.moves) == (FIRST, 0)
+                else local_place.op(name, How.REGISTER)
+            )
+        return None if catalog_place is None else catalog_place.op(name, How.RELEASE)
 
-    async def _survey(self, now: asyncio.Event) -> None:
-        """Measure the load and correct the places, after each SURVEY_S and when `now` is set."""
-        unused: set[str] = set()  # reserved names without a volume, at the survey before
+    async def _survey(self, trigger: asyncio.Event) -> None:
+        """Measure the load and correct the places, every SURVEY_S and whenever `trigger` is set."""
+        unused: set[str] = set()  # reserved names that had no volume in the previous survey
         while True:
-            await wait_at_most(now, SURVEY_S)
-            now.clear()
+            await wait_at_most(trigger, SURVEY_S)
+            trigger.clear()
             self.load.cpu = self._leader.cpu_share()
             unused = await self._review_volumes(unused)
 
@@ -123,11 +128,12 @@ class Catalog(abc.ABC):
         txn, inodes = self._txn, 0
         volumes = list(reads.volumes(txn))
         async for volume in paced(volumes):
-            inodes += usage.used.inodes if (usage := usage_of(txn, volume)) is not None else 0
+            if (usage := usage_of(txn, volume)) is not None:
+                inodes += usage.used.inodes
             await self.settle(volume.name)
         self.load.inodes = inodes
-        own = catalog.own_group(txn)
-        unused = {name for name, place in catalog.places(txn) if place.group == own} - {volume.name for volume in volumes}
+        own_group = catalog.own_group(txn)
+        unused = {name for name, place in catalog.places(txn) if place.group == own_group} - {volume.name for volume in volumes}
         for name in unused & were_unused:
             await self.settle(name)
         return unused

@@ -1,6 +1,6 @@
-"""The leader of a further Raft group polls the first group for the catalog, and logs the changes as ordinary operations.
+"""Copies the catalog: the leader of each other Raft group polls the first group, and logs the changes as ordinary operations.
 
-A poll confirms the changes before it. So it is sent only when they are applied here, and at the proxies (invariant G3).
+A poll confirms all earlier changes, so it is sent only after this node and its proxies have applied them (invariant G3).
 A new group logs JoinCatalog after its first copy. Until then it admits only nodes, and has no volumes.
 """
 
@@ -32,14 +32,14 @@ from keelfs.raft.errors import ReplicationError
 _log = get_logger(__name__)
 
 _CALL_S: Final = 2 * POLL_S
-_AGAIN_S: Final = 0.5
+_RETRY_S: Final = 0.5
 _BATCH: Final = 500
 
 
 class CatalogCopy(Catalog):
     def __init__(self, resources: ServerResources, leader: GroupLeader) -> None:
         super().__init__(resources, leader)
-        self._survey_now = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
+        self._survey_now = asyncio.Event()  # set after a full copy, which may be outdated if it was restored
         self._failing_since_s: float | None = None
         self._current_ns = 0
         self._wants_whole = False  # the next poll asks for the whole catalog
@@ -57,15 +57,17 @@ class CatalogCopy(Catalog):
             await run_together([self._follow(), self._survey(self._survey_now)])
 
     async def _request(self, op: ops.SetPlace) -> None:
-        if op.action == How.RELEASE:  # here first: from now on, this group creates no volume of that name
+        # Release locally first, so that this group can no longer create a volume with that name.
+        if op.action == How.RELEASE:
             require_success(await self._writes.call(op))
-        asked = admin_pb2.SetPlaceRequest(
+        request = admin_pb2.SetPlaceRequest(
             name=op.name, group=op.group, moves=op.moves, created_ns=op.created_ns, release=op.action == How.RELEASE
         )
         try:
-            await self.calls.call(FIRST, "SetPlace", asked, _CALL_S)
+            await self.calls.call(FIRST, "SetPlace", request, _CALL_S)
         except CallFailed as error:
-            # Only the first group knows whether it still has the place. If so, its copy comes back, and a survey tries again.
+            # Only the first group knows whether the release took effect, so fetch the whole catalog. If the place still exists,
+            # that restores the local copy, and a survey retries the release.
             self._wants_whole |= op.action == How.RELEASE and error.errno != errno.EEXIST
             if error.reason == "refused":
                 raise FsError(error.errno, str(error)) from error
@@ -80,12 +82,12 @@ class CatalogCopy(Catalog):
             began_s, began_ns = self._resources.clock(), self._writes.now_ns
             try:
                 reply = await self.calls.call(FIRST, "ReadCatalog", poll, _CALL_S)
-                await self._take(reply)
+                await self._apply_reply(reply)
             except (CallFailed, FsError, CorruptState, ReplicationError) as error:
                 if self._failing_since_s is None:
                     self._failing_since_s = began_s
                     _log.warning("cannot copy the catalog, so changes of grants do not arrive; retrying", why=str(error))
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_S)
             else:
                 if self._failing_since_s is not None:
                     self._failing_since_s = None
@@ -93,16 +95,16 @@ class CatalogCopy(Catalog):
                 poll.leadership, poll.changes = reply.leadership, reply.changes
                 self._current_ns = began_ns
 
-    async def _take(self, reply: admin_pb2.ReadCatalogReply) -> None:
+    async def _apply_reply(self, reply: admin_pb2.ReadCatalogReply) -> None:
         txn = self._txn
         self.calls.learn(reply.groups)
-        if txn.get(keys.FORMAT) is None:  # or the group's first volume would finalize an upgrade
+        if txn.get(keys.FORMAT) is None:  # otherwise the group's first volume would finalize an upgrade
             await self._log_ops([ops.RaiseFormat(formats.OLDEST)])
-        wanted = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
-        wanted.update(zip(reply.keys, reply.values, strict=False))
+        new_values = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
+        new_values.update(zip(reply.keys, reply.values, strict=False))
         now_s = int(self._resources.policy.clock())
         changes = [
-            op for key, value in wanted.items() if value != (txn.get(key) or b"") for op in _changes(txn, key, value, now_s)
+            op for key, value in new_values.items() if value != (txn.get(key) or b"") for op in _changes(txn, key, value, now_s)
         ]
         await self._log_ops(changes)
         if not catalog.exists(txn):
@@ -113,10 +115,10 @@ class CatalogCopy(Catalog):
             self._survey_now.set()
 
     async def _log_ops(self, changes: list[ops.Op]) -> None:
-        """Try all, so that no failure holds back a revocation. Raises the first one."""
+        """Log all operations, then raise the first error, if any. Stopping early could hold back a revocation."""
         results: list[ops.Result | BaseException] = []
-        for at in range(0, len(changes), _BATCH):
-            results += await asyncio.gather(*map(self._writes.call, changes[at : at + _BATCH]), return_exceptions=True)
+        for start in range(0, len(changes), _BATCH):
+            results += await asyncio.gather(*map(self._writes.call, changes[start : start + _BATCH]), return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException):
                 raise result
@@ -124,8 +126,8 @@ class CatalogCopy(Catalog):
 
 
 def _changes(txn: ReadTxn, key: bytes, value: bytes, now_s: int) -> Iterator[ops.Op]:
-    """The operations that give a key of the catalog this value; empty: none. Groups, the settings of backups and revoked
-    tokens stay.
+    """Yield the operations that set a catalog key to `value`. An empty value deletes the key, except that groups, backup
+    settings and revoked tokens are never deleted.
 
     A damaged value must not hold back the others. Damaged grants allow nothing, as in the first group. A damaged place or
     group keeps its old value.
@@ -146,6 +148,6 @@ def _changes(txn: ReadTxn, key: bytes, value: bytes, now_s: int) -> Iterator[ops
     if key[:1] == keys.GRANTS:
         old = grant_table.of_name(txn, name)
         # Additions come first: a session that has a grant before and after the change must not be fenced in between.
-        yield from (ops.AddGrant(grants.encode(one)) for one in new if one not in old)
-        kept = {one.subject for one in new}
-        yield from (ops.RevokeGrant(name, *one.subject) for one in old if one.subject not in kept)
+        yield from (ops.AddGrant(grants.encode(grant)) for grant in new if grant not in old)
+        new_subjects = {grant.subject for grant in new}
+        yield from (ops.RevokeGrant(name, *grant.subject) for grant in old if grant.subject not in new_subjects)

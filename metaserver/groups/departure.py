@@ -1,7 +1,7 @@
 """The source's leader takes one volume through the steps of its move (docs/internals/moves.md). The target only answers.
 
-Each step begins by reading the move's record, so a new leader continues. Only the keys that have changed since they were sent
-are in memory. Without them, a copy begins again.
+Each step begins by reading the move's record, so a new leader can resume the move. Only the set of keys that changed after they
+were sent is kept in memory. If that set is lost, the copy restarts.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-#: A move is aborted if its target does not answer for so long during the copy,
-PATIENCE_S: Final = 60.0
-#: and if the last keys take longer than this during the pause.
+#: A move is aborted if its target does not answer for this long during the copy.
+TARGET_TIMEOUT_S: Final = 60.0
+#: A move is aborted if sending the last keys keeps the volume paused for longer than this.
 PAUSE_S: Final = 4.0
-AGAIN_S: Final = 0.1
+RETRY_S: Final = 0.1
 #: The source pauses the volume after a round this short, because the last round will take about as long.
 _SHORT_ROUND_S: Final = 0.2
 _ROUNDS_MAX: Final = 50
@@ -57,9 +57,14 @@ class StepAnswer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MoveSource:
-    """What a departure needs of its leadership. `log` raises ReplicationError, and `send(group, step)` raises Unanswered.
-    `mirrored_ns`: the steady time up to which the mirrors and backups have this group's entries, or None. `catalog_ns`:
-    the same for this group's copy of the catalog. `wait_for_capacity`: until the disk has taken enough of the changes."""
+    """The services of the leader that a departure uses.
+
+    - `log` logs an operation, and raises ReplicationError.
+    - `send(group, step)` sends a step to the target, and raises Unanswered.
+    - `mirrored_ns` returns the steady time up to which the mirrors and backups have this group's entries, or None.
+    - `catalog_ns` returns the steady time up to which this group's copy of the catalog is complete.
+    - `wait_for_capacity` waits until enough of the applied changes have been written to disk.
+    """
 
     txn: ReadTxn
     index_applied: Callable[[], int]
@@ -73,32 +78,35 @@ class MoveSource:
 
 
 class Departure:
-    """Moves one volume away. `sent`: the keys of this attempt. `trouble`: what the move waits for; empty if it goes on."""
+    """Moves one volume to another Raft group.
+
+    `sent` counts the keys sent in this attempt. `trouble` is the error that stalls the move, or empty while it makes progress.
+    """
 
     def __init__(self, source: MoveSource, volume: int) -> None:
         self._source = source
         self._txn = source.txn
         self._volume = volume
-        self._changed: dict[bytes, None] | None = None  # keys, during a copy
-        self._why_abort = ""
+        self._changed: dict[bytes, None] | None = None  # keys that must be sent again; None unless copying
+        self._abort_reason = ""
         self._left_ns = 0  # the steady time just before this leader removed the keys
-        self._released_ns = 0  # a steady time after the first group has got the new place
+        self._released_ns = 0  # a steady time by which the first group knew the new place
         self.sent = 0
         self.trouble = ""
 
-    def abort(self, why: str) -> None:
+    def abort(self, reason: str) -> None:
         """Abort the move before its next step, unless it is committed by then."""
         if self._move.phase in moves.UNCOMMITTED:
-            self._why_abort = self._why_abort or why
+            self._abort_reason = self._abort_reason or reason
 
     def written(self, entry: Entry, writes: Sequence[bytes]) -> None:
         """Note the keys that an entry has written. `writes` are as in chain.py."""
-        is_unsure = entry.volume == volumes.CLUSTER or any(type(item.op) is Repair for item in entry.items)
-        if self._changed is None or not (is_unsure or entry.volume == self._volume):
+        may_span_volumes = entry.volume == volumes.CLUSTER or any(type(item.op) is Repair for item in entry.items)
+        if self._changed is None or not (may_span_volumes or entry.volume == self._volume):
             return
-        every = (value if key == DELETED else key for key, value in zip(writes[::2], writes[1::2], strict=True))
-        changed = [key for key in every if key[:1] in move_keys.MOVING]
-        if changed and is_unsure:  # deleted keys do not tell whose they were
+        written_keys = (value if key == DELETED else key for key, value in zip(writes[::2], writes[1::2], strict=True))
+        changed = [key for key in written_keys if key[:1] in move_keys.MOVING]
+        if changed and may_span_volumes:  # a deleted key does not show which volume it belonged to
             self.abort("a repair has changed the metadata meanwhile; repeat the command")
         elif len(self._changed) > _CHANGED_MAX:
             self.abort("the volume changes faster than it can be copied; try again when it is less busy")
@@ -106,24 +114,25 @@ class Departure:
             self._changed.update(dict.fromkeys(changed))
 
     async def run(self) -> None:
-        """Return when this group has nothing more to do for the volume's moves."""
+        """Drive the volume's moves, retrying on errors, until this group has no step left."""
         steps = {
             Phase.COPYING: self._copy_or_abort,
             Phase.PAUSED: self._copy_or_abort,
             Phase.HANDED_OVER: self._activate,
             Phase.LEAVING: self._clean_up,
         }
-        wait_s = AGAIN_S
+        wait_s = RETRY_S
         while (move := self._move).phase in steps or move.aborted:
             try:
                 await steps.get(move.phase, self._discard)(move)
             except (Unanswered, ReplicationError, FsError, CorruptState) as error:
                 if not self.trouble:
                     _log.warning("the move of a volume waits", volume=self._volume, phase=move.phase.name, why=str(error))
-                self.trouble, wait_s = _text(error), min(1.25 * wait_s, _WAIT_MAX_S)
+                self.trouble = _error_text(error)
+                wait_s = min(1.25 * wait_s, _WAIT_MAX_S)
                 await asyncio.sleep(wait_s)
             else:
-                self.trouble, wait_s = "", AGAIN_S
+                self.trouble, wait_s = "", RETRY_S
 
     @property
     def _move(self) -> Move:
@@ -136,16 +145,16 @@ class Departure:
     async def _log_step(self, step: Leave, move: Move, *, batches: int = 0, removed: Sequence[bytes] = ()) -> None:
         if removed:
             await self._source.wait_for_capacity()
-        op = LeaveVolume(self._volume, step, move.group, move.attempt, batches, tuple(removed), self._why_abort)
+        op = LeaveVolume(self._volume, step, move.group, move.attempt, batches, tuple(removed), self._abort_reason)
         require_success(await self._source.log(op))
 
     def _step(self, step: Receive, move: Move) -> ReceiveVolume:
         """Build the next message to the target, with the move count from before the commit."""
-        name, before = self._volume_record.name, move.moves - move.is_away
-        return ReceiveVolume(self._volume, step, name, catalog.own_group(self._txn), before, move.attempt)
+        name, move_count = self._volume_record.name, move.moves - move.is_away
+        return ReceiveVolume(self._volume, step, name, catalog.own_group(self._txn), move_count, move.attempt)
 
     async def _complete(self, group: int, step: ReceiveVolume) -> None:
-        """Repeat a step while the target reports more work. Unlike `_insist`, this raises at the first failure."""
+        """Repeat a step while the target reports more work. Raises at the first failure, without retrying."""
         while (result := (await self._source.send(group, step)).result).count:
             pass
         require_success(result)
@@ -153,34 +162,36 @@ class Departure:
     # --- up to the commit ---
 
     async def _copy_or_abort(self, move: Move) -> None:
-        if not self._why_abort:
+        if not self._abort_reason:
             try:
                 await self._copy(move)
             except (FsError, CorruptState) as error:
-                self.abort(_text(error))
-        if self._why_abort and (move := self._move).phase in moves.UNCOMMITTED:
+                self.abort(_error_text(error))
+        if self._abort_reason and (move := self._move).phase in moves.UNCOMMITTED:
             await self._log_step(Leave.ABORT, move)
-            _log.warning("the move of a volume was aborted", volume=self._volume, group=move.group, why=self._why_abort)
-        self._why_abort = ""
+            _log.warning("the move of a volume was aborted", volume=self._volume, group=move.group, why=self._abort_reason)
+        self._abort_reason = ""
 
     async def _copy(self, move: Move) -> None:
         """Begin a new attempt, send all keys, and commit. Raises FsError if the attempt has failed."""
         await self._log_step(Leave.BEGIN, move)
-        move, self.sent, self._changed = self._move, 0, {}
+        move = self._move
+        self.sent = 0
+        self._changed = {}
         try:
             # A restored target could otherwise give the numbers of the arriving volume, or of its ACLs, to new ones.
-            await self._insist(move.group, RaiseNumbers(volumes.counters(self._txn), 0))
-            asked_ns = self._source.steady_ns()
-            while (answer := await self._insist(move.group, self._step(Receive.BEGIN, move))).result.count:
-                asked_ns = self._source.steady_ns()
-            batches = _Batches(self._step(Receive.KEYS, move), lambda step: self._insist(move.group, step))
-            shift_ns = answer.steady_ns - asked_ns  # too much rather than too little, so that nothing expires early
+            await self._send_with_retries(move.group, RaiseNumbers(volumes.counters(self._txn), 0))
+            sent_ns = self._source.steady_ns()
+            while (answer := await self._send_with_retries(move.group, self._step(Receive.BEGIN, move))).result.count:
+                sent_ns = self._source.steady_ns()
+            batches = _Batches(self._step(Receive.KEYS, move), lambda step: self._send_with_retries(move.group, step))
+            shift_ns = answer.steady_ns - sent_ns  # deliberately an overestimate, so that nothing expires early
             await self._send_keys(batches, move_keys.scan(self._txn, self._volume), shift_ns)
             if not move.is_away:
                 await self._catch_up(batches, shift_ns)
                 await self._log_step(Leave.PAUSE, move)
             await self._send_rest(move, batches, shift_ns)
-            self._require_wanted()
+            self._raise_if_aborted()
             await self._log_step(Leave.COMMIT, move, batches=batches.count)
         finally:
             self._changed = None
@@ -190,7 +201,7 @@ class Departure:
             began_s = time.monotonic()
             await self._send_keys(batches, self._take_changed(), shift_ns)
             if time.monotonic() - began_s < _SHORT_ROUND_S or len(self._changed or ()) <= KEYS_MAX:
-                self._require_wanted()
+                self._raise_if_aborted()
                 return
         raise FsError(errno.EBUSY, "the volume changes faster than it can be copied; try again when it is less busy")
 
@@ -199,7 +210,7 @@ class Departure:
         try:
             async with asyncio.timeout(PAUSE_S):
                 await self._send_keys(batches, self._take_changed(), shift_ns)
-                await self._insist(move.group, RaiseNumbers(volumes.counters(self._txn), version))
+                await self._send_with_retries(move.group, RaiseNumbers(volumes.counters(self._txn), version))
         except TimeoutError as error:
             raise FsError(errno.ETIMEDOUT, f"Raft group {move.group} did not take the last changes in {PAUSE_S:g} s") from error
 
@@ -207,25 +218,25 @@ class Departure:
         changed, self._changed = self._changed or {}, {}
         return changed
 
-    async def _send_keys(self, batches: _Batches, found: Iterable[bytes], shift_ns: int) -> None:
+    async def _send_keys(self, batches: _Batches, volume_keys: Iterable[bytes], shift_ns: int) -> None:
         record = self._volume_record
-        async for key in paced(found):
-            self._require_wanted()
+        async for key in paced(volume_keys):
+            self._raise_if_aborted()
             for change in move_keys.changes(self._txn, record, key, shift_ns) if key else ():
                 self.sent += 1
                 if batches.add(*change):
                     await batches.flush()
         await batches.flush()
 
-    def _require_wanted(self) -> None:
-        if self._why_abort:
-            raise FsError(errno.ECANCELED, self._why_abort)
+    def _raise_if_aborted(self) -> None:
+        if self._abort_reason:
+            raise FsError(errno.ECANCELED, self._abort_reason)
 
-    async def _insist(self, group: int, step: ReceiveVolume | RaiseNumbers) -> StepAnswer:
-        """Send a step until the target has executed it. Raises FsError if it refuses, or after PATIENCE_S."""
-        until_s = time.monotonic() + PATIENCE_S
-        while time.monotonic() < until_s:
-            self._require_wanted()
+    async def _send_with_retries(self, group: int, step: ReceiveVolume | RaiseNumbers) -> StepAnswer:
+        """Send a step until the target has executed it. Raises FsError if the target refuses, or after TARGET_TIMEOUT_S."""
+        deadline_s = time.monotonic() + TARGET_TIMEOUT_S
+        while time.monotonic() < deadline_s:
+            self._raise_if_aborted()
             try:
                 answer = await self._source.send(group, step)
             except Unanswered as error:
@@ -237,24 +248,24 @@ class Departure:
                 self.trouble = f"Raft group {group} refuses: {answer.result.detail}"
                 if answer.result.errno != errno.EAGAIN:
                     break
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
         raise FsError(errno.EIO, self.trouble)
 
     async def _discard(self, move: Move) -> None:
-        """Have the targets of aborted moves delete their copies. One that is down must not hold back the others."""
+        """Have the targets of aborted moves delete their copies, in parallel so that an unreachable target delays no other."""
 
         async def discard(group: int, count: int, attempt: int) -> None:
             await self._complete(group, ReceiveVolume(self._volume, Receive.DISCARD, moves=count, attempt=attempt))
             await self._log_step(Leave.DISCARDED, replace(move, group=group, attempt=attempt))
 
-        for outcome in await asyncio.gather(*[discard(*one) for one in move.aborted], return_exceptions=True):
+        for outcome in await asyncio.gather(*[discard(*aborted_move) for aborted_move in move.aborted], return_exceptions=True):
             if outcome is not None:
                 raise outcome
 
     # --- after the commit ---
 
     async def _activate(self, move: Move) -> None:
-        self._why_abort = ""
+        self._abort_reason = ""
         owner = moves.owner_id(self._txn, self._volume, self._source.cluster_id())
         try:
             await self._complete(move.group, replace(self._step(Receive.ACTIVATE, move), batch=move.batches, owner=owner))
@@ -268,7 +279,7 @@ class Departure:
             _log.info("a volume has moved", volume=self._volume_record.name, group=move.group, keys=self.sent)
 
     async def _clean_up(self, move: Move) -> None:
-        """Remove the moved volume. Its name goes last: it refers clients to the target, which the catalog may not do yet."""
+        """Remove the moved volume. Its name is removed last, because it refers clients to the target until the catalog does."""
         if not self._left_ns:
             left_ns = self._source.steady_ns()
             await self._remove_keys(move)
@@ -277,28 +288,30 @@ class Departure:
             raise FsError(errno.EAGAIN, "a mirror or the backup of the source still has the volume; see `keelfs status`")
         await self._complete(move.group, self._step(Receive.RELEASE, move))
         self._released_ns = self._released_ns or self._source.steady_ns()
-        listed = catalog.place(self._txn, self._volume_record.name)
-        # In a newer catalog, this group's place is that of a new volume with the same name.
-        is_old = self._source.catalog_ns() <= self._released_ns
-        if is_old and listed is not None and listed.group == catalog.own_group(self._txn):
+        place = catalog.place(self._txn, self._volume_record.name)
+        # If the catalog copy is newer than the release, a place in this group belongs to a new volume with the same name.
+        is_catalog_stale = self._source.catalog_ns() <= self._released_ns
+        if is_catalog_stale and place is not None and place.group == catalog.own_group(self._txn):
             raise FsError(errno.EAGAIN, "the catalog does not have the volume's new place yet")
         await self._log_step(Leave.FINISH, move)
         self._left_ns = self._released_ns = 0
 
     async def _remove_keys(self, move: Move) -> None:
         """Remove the volume's keys in batches, logging at least one entry."""
-        found: list[bytes] = []
+        batch: list[bytes] = []
         work = 0
         async for key, weight in paced(move_keys.leftovers(self._txn, self._volume)):
-            found += [key] if key else []
+            batch += [key] if key else []
             if (work := work + weight) >= _REMOVED_MAX:
-                await self._log_step(Leave.REMOVE, move, removed=found)
-                found, work = [], 0
-        await self._log_step(Leave.REMOVE, move, removed=found)
+                await self._log_step(Leave.REMOVE, move, removed=batch)
+                batch, work = [], 0
+        await self._log_step(Leave.REMOVE, move, removed=batch)
 
 
 class _Batches:
-    """Gathers changes into the numbered batches of one attempt. `count`: how many the target has."""
+    """Gathers changes into the numbered batches of one attempt. `count` is the number of batches that the target
+    has received.
+    """
 
     def __init__(self, step: ReceiveVolume, send: Callable[[ReceiveVolume], Awaitable[object]]) -> None:
         self._step = step
@@ -322,7 +335,7 @@ class _Batches:
         self._changes, self._bytes, self.count = {}, 0, self.count + 1
 
 
-def _text(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     if isinstance(error, CorruptState):
         return f"the metadata is damaged: {error}; run `keelfs fsck`"
     return error.detail if isinstance(error, FsError) else str(error)

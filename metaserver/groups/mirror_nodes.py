@@ -1,7 +1,7 @@
-"""Tells a mirror's further Raft groups the names of the mirror's nodes, which may join them.
+"""Passes the names of a mirror's nodes from its first Raft group to the others, so that those nodes may join them.
 
-Elsewhere the catalog does that, but a mirror's catalog names the nodes of its source. So the server of the first group writes a
-file into each group's data directory, with one name on each line.
+Other clusters use the catalog for this, but a mirror's catalog lists the nodes of its source. So the first group's server
+writes a file into each group's data directory, with one name per line.
 """
 
 from __future__ import annotations

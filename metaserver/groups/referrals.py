@@ -30,7 +30,7 @@ def has_groups(resources: ServerResources) -> bool:
 
 def other_home(resources: ServerResources, volume: str) -> int:
     """The group to ask about a volume; 0 if that is this one, or if this node is joining and knows no addresses yet."""
-    with contextlib.suppress(FsError, CorruptState):  # the request itself meets these, and reports them
+    with contextlib.suppress(FsError, CorruptState):  # executing the request will report these errors
         if has_groups(resources) and resources.members():
             require_volume_name(volume)
             home = catalog.home(resources.store, volume)
@@ -39,29 +39,29 @@ def other_home(resources: ServerResources, volume: str) -> int:
 
 
 def may_know(grants: Iterable[Grant], volume: str) -> bool:
-    return any(one.role is not Role.MOUNT or one.volume in (volume, ALL_VOLUMES) for one in grants)
+    return any(grant.role is not Role.MOUNT or grant.volume in (volume, ALL_VOLUMES) for grant in grants)
 
 
 def for_call(resources: ServerResources, group: int) -> AdminError:
     """The refusal of an administrative call that another group has to answer."""
-    there = addresses.of_group(resources, group)
-    told = ",".join(there.admin)
-    trailers = (GROUP_KEY, str(there.group)), (ADDRESSES_KEY, told)
-    return AdminError(errno.EAGAIN, REASON, f"ask Raft group {there.group}, at {told}", trailers)
+    target = addresses.of_group(resources, group)
+    address_list = ",".join(target.admin)
+    trailers = (GROUP_KEY, str(target.group)), (ADDRESSES_KEY, address_list)
+    return AdminError(errno.EAGAIN, REASON, f"ask Raft group {target.group}, at {address_list}", trailers)
 
 
 def for_stream(resources: ServerResources, group: int) -> Ending:
-    """The ending for a mount whose volume is in another group."""
-    there = addresses.of_group(resources, group)
-    detail = f"the volume is not here; ask Raft group {there.group}"
-    return Ending(End.UNAVAILABLE, REASON, detail, referral=there.client)
+    """Return the stream ending that refers a mount to the group that has its volume."""
+    target = addresses.of_group(resources, group)
+    detail = f"the volume is not here; ask Raft group {target.group}"
+    return Ending(End.UNAVAILABLE, REASON, detail, referral=target.client)
 
 
 def for_attach(resources: ServerResources, raw: bytes, caller: RemoteCaller) -> Ending | None:
     """The referral for a stream's first frame, if there is one."""
     if not has_groups(resources):
         return None
-    with contextlib.suppress(wire.FrameError, Denied, CorruptState):  # the attach reports these
+    with contextlib.suppress(wire.FrameError, Denied, CorruptState):  # the attach will report these errors
         attach, policy = wire.decode_frame(raw).attach, resources.policy
         if home := other_home(resources, attach.volume):
             if attach.token and not caller.insecure:

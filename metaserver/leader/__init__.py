@@ -1,4 +1,4 @@
 """One leadership: when it begins and ends (leadership.py), and how its components are connected (elected_state.py).
 
-Only wiring belongs here. The work is in the folders below.
+Only wiring belongs here. The logic is in the other packages of `metaserver`.
 """

@@ -100,7 +100,7 @@ class BackgroundWork:
         tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
 
     def begin_grace(self, volume: int) -> None:
-        """This leader takes a volume over, as it does all at its start. Call this before its sessions are loaded."""
+        """Begin the grace period for a volume that this leader takes over. Call this before loading the volume's sessions."""
         self.orphans.begin_grace(volume)
         self.clones.clear_volume(volume)
 
@@ -119,7 +119,7 @@ class BackgroundWork:
             await asyncio.sleep(_IDLE_ENTRY_S)
             if self._resources.store.index_applied == index:
                 with contextlib.suppress(ReplicationError):
-                    await self._writes.call(Reap((), 1))  # it changes nothing but the time
+                    await self._writes.call(Reap((), 1))  # a no-op that only records the time
 
     # --- DeleteQueue ---
 
@@ -136,13 +136,20 @@ class BackgroundWork:
         if not self._leader.owns_data():
             return iter(())
         store = self._resources.store
-        held = {volume for volume, _ in quarantine.all_quarantines(store)}
+        quarantined = {volume for volume, _ in quarantine.all_quarantines(store)}
         is_barred = cache(self._stores.why_barred)
         is_moving = cache(lambda volume: not moves.may_delete(store, volume) or catalog.is_outdated(store, volume))
-        found = (one for one in reads.pending_deletions(store, after) if one.volume not in held and not is_barred(one.volume))
+        deletions = (
+            deletion
+            for deletion in reads.pending_deletions(store, after)
+            if deletion.volume not in quarantined and not is_barred(deletion.volume)
+        )
         kept_below, deletable_ns = cache(self._backups.kept_below), cache(self._backups.deletable_ns)
 
         def is_backed_up(deletion: PendingDeletion) -> bool:
             return deletion.queued_ns > deletable_ns(deletion.volume) or is_kept(deletion.slice, kept_below(deletion.volume))
 
-        return (one._replace(queued_ns=_NEVER) if is_moving(one.volume) or is_backed_up(one) else one for one in found)
+        return (
+            deletion._replace(queued_ns=_NEVER) if is_moving(deletion.volume) or is_backed_up(deletion) else deletion
+            for deletion in deletions
+        )

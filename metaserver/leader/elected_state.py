@@ -1,5 +1,5 @@
-"""What a node has while it leads, in a mirror (mirror_state.py) or in any other cluster (leader_state.py). Besides the
-components of serving_state.py, these are:
+"""The state that exists while a node leads, either a mirror (mirror_state.py) or an ordinary cluster (leader_state.py). It adds
+these components to those of serving_state.py:
 
     writes       the queue of operations in front of the log              replica/writes.py
     leases       which session holds which directory; none at a mirror    lease/table.py
@@ -61,9 +61,8 @@ class ElectedState(ServingState, abc.ABC):
         self.catalog: Final[Catalog] = Original(resources, self) if config.group == FIRST else CatalogCopy(resources, self)
         self.copying: Final = Copying(store, resources.replicator, config, resources.time.steady_ns())
         self.barrier: Final = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
-        self.granting: Final = (
-            asyncio.Lock()
-        )  # a node that is being removed must not get its grant back (mirror/node_grants.py)
+        # Keeps a node that is being removed from getting its grant back (mirror/node_grants.py).
+        self.granting: Final = asyncio.Lock()
         self._space = space.SpaceWatch(resources)
 
     def _serve_as(self, role: ServingRole) -> None:
@@ -81,11 +80,11 @@ class ElectedState(ServingState, abc.ABC):
 
     @property
     def overdue_schedules(self) -> Mapping[int, Mapping[int, Overdue]]:
-        """By volume, and then by directory."""
+        """The overdue snapshot schedules, by volume and then by directory."""
         return {}
 
     def failing_policies(self, volume: int) -> Mapping[int, str]:
-        """Why their last passes have failed, by directory."""
+        """Return the error of each policy whose last pass failed, by directory."""
         return {}
 
     def cpu_share(self) -> float:
@@ -102,22 +101,22 @@ class ElectedState(ServingState, abc.ABC):
         tasks.start("overhead survey", self.overhead_survey.run)
         tasks.start("activity", self.activity.run)
         tasks.every(MEMBERS_INTERVAL_S, "members", self.announce_members)
-        tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._give_up_stalled)
-        tasks.every(space.INTERVAL_S, "space", self._look_at_space)
-        self._look_at_space()
+        tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._fail_stalled_writes)
+        tasks.every(space.INTERVAL_S, "space", self._check_space)
+        self._check_space()
 
-    def _look_at_space(self) -> None:
+    def _check_space(self) -> None:
         if self._space.look():
             self.space_short(self._space.reason)
 
     def space_short(self, reason: str | None) -> None:
-        """Refuse what consumes space for `reason`; None: accept it again."""
+        """Refuse changes that consume disk space, citing `reason`. With None, accept them again."""
         self.writes.set_space_short(reason)
 
     def announce_members(self) -> None:
         self.tables.streams.announce_members(self._resources.addresses(), len(self.sessions))
 
-    def _give_up_stalled(self) -> None:
+    def _fail_stalled_writes(self) -> None:
         """Fail waiting operations when an entry has had no result for too long."""
         limit_s = self._resources.config.wait_max_s
         if self.writes.stalled_s < limit_s:
@@ -128,7 +127,7 @@ class ElectedState(ServingState, abc.ABC):
         self.writes.give_up(NoQuorum(reason))
 
     def step_down(self, ending: Ending, error: ReplicationError) -> None:
-        """Like `end`, and fail all waiting operations with `error`."""
+        """End the streams and tasks, drop the leases, and fail all waiting operations with `error`."""
         self.end(ending)
         self.leases.end()
         self._resources.totals.earlier_recalls += self.leases.recalled

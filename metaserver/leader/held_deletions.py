@@ -20,17 +20,17 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
 
 INTERVAL_S: Final = 2.0
-#: A mirror that is silent for so long counts as a holder, and so do backups that fail.
+#: A silent mirror or a failing backup counts as holding back deletions after this long.
 USUAL_LAG_S: Final = 10.0
-#: Those that work get this long, because they may be copying a burst of data or a base.
+#: Healthy mirrors and backups may lag by this much, because they may be copying a burst of data or a base.
 BUSY_LAG_S: Final = 600.0
-#: The part of the leader's time that counting a long queue may take.
+#: The fraction of the leader's time that counting a long queue may take.
 _TIME_SHARE: Final = 0.01
 _BACKUPS: Final = ""  # in place of a mirror's ID
 
 
 class HeldDeletions:
-    """Counts the delete queue regularly while somebody is late. A slice counts for each of its holders."""
+    """Measures the delete queue regularly while a mirror or the backups lag. A slice counts for each one that holds it back."""
 
     def __init__(self, resources: ServerResources, mirrors: Mirrors, archiver: Archiver, backups: VolumeBackups) -> None:
         self._resources = resources
@@ -42,14 +42,14 @@ class HeldDeletions:
 
     def of_all_volumes(self) -> list[admin_pb2.HeldData]:
         """The result of the last count."""
-        return _described(sum(self._sizes.values(), Counter()))
+        return _to_messages(sum(self._sizes.values(), Counter()))
 
     async def of_volume(self, volume: int) -> list[admin_pb2.HeldData]:
-        """Count again, and return a volume's result. For a long queue, that of the last count. Raises CorruptState."""
+        """Recount, and return the held data of one volume. Falls back to the last count on a timeout. Raises CorruptState."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(INTERVAL_S):
                 await self._count()
-        return _described(self._sizes.get(volume, Counter()))
+        return _to_messages(self._sizes.get(volume, Counter()))
 
     async def run(self) -> None:
         """Count until cancelled."""
@@ -63,23 +63,23 @@ class HeldDeletions:
         holders, sizes = self._holders(), defaultdict[int, Counter[str]](Counter)
         deletable_ns = cache(self._backups.deletable_ns)
         async for deletion in paced(reads.pending_deletions(Paged(self._resources.store)) if holders else ()):
-            for holder, (has_ns, overdue_ns) in holders.items():
-                if (deletable_ns(deletion.volume) if holder == _BACKUPS else has_ns) < deletion.queued_ns <= overdue_ns:
+            for holder, (copied_ns, overdue_ns) in holders.items():
+                if (deletable_ns(deletion.volume) if holder == _BACKUPS else copied_ns) < deletion.queued_ns <= overdue_ns:
                     sizes[deletion.volume][holder] += deletion.size
         self._sizes = sizes
 
     def _holders(self) -> dict[str, tuple[int, float]]:
-        """Find who is late. Returns for each the steady time up to which it has the deletions, and up to which it should."""
+        """Return the lagging mirrors and backups, each with the steady time that it has reached and the one it should have."""
         now_ns, leading_s = self._resources.time.steady_ns(), self._resources.clock() - self._began_s
         spans: dict[str, tuple[int, float]] = {}
         for mirror in self._mirrors.progress():
             is_silent = (leading_s if mirror.silent_s is None else mirror.silent_s) > USUAL_LAG_S
             if not mirror.lapsed:
                 spans[mirror.cluster] = mirror.has_ns, math.inf if is_silent else now_ns - BUSY_LAG_S * 1e9
-        if (has_ns := self._archiver.needed_ns()) is not None:
-            spans[_BACKUPS] = has_ns, now_ns - (USUAL_LAG_S if self._archiver.error else BUSY_LAG_S) * 1e9
+        if (copied_ns := self._archiver.needed_ns()) is not None:
+            spans[_BACKUPS] = copied_ns, now_ns - (USUAL_LAG_S if self._archiver.error else BUSY_LAG_S) * 1e9
         return {holder: span for holder, span in spans.items() if span[0] < span[1]}
 
 
-def _described(sizes: Counter[str]) -> list[admin_pb2.HeldData]:
+def _to_messages(sizes: Counter[str]) -> list[admin_pb2.HeldData]:
     return [admin_pb2.HeldData(mirror=holder, bytes=size) for holder, size in sizes.most_common()]

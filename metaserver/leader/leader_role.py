@@ -73,8 +73,11 @@ class LeaderRole:
             self._tables.leases.connected(stream.session, leases=stream.leases)
 
     def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
-        """Stop the grace period's wait for a client that answers no recall. Its attach was not enough: it may still have been
-        using its lease at the last leader, or showing outdated pages."""
+        """Stop waiting in the grace period for a client that takes no leases, and so answers no recall.
+
+        This needs a frame after the attach. At the attach, the client may still have been using its shared lease from the
+        previous leader, or showing stale pages.
+        """
         if not stream.leases and self._tables.leases.may_hold(stream.session):
             self._tables.leases.connected(stream.session, leases=False)
 
@@ -92,6 +95,8 @@ class LeaderRole:
         self._renewals.ask(stream)
 
     def route(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, requests: list[bytes]) -> None:
+        # Record the open files before handling returned leases. Returning a lease resumes the requests of other mounts, which
+        # could otherwise remove and free a file that is still open here.
         if stream.leases and frame.opened and not self._note_open(stream, frame.opened):
             stream.lane.interrupt(partial(self._route_later, session, stream, frame.SerializeToString()))
             return
@@ -100,7 +105,8 @@ class LeaderRole:
             stream.recalls = max(stream.recalls - len(targets), 0)
             self._tables.leases.returned(session.id, targets)
         if requests:
-            # No later leader has changed the volume while the lease was valid, because its grace period waits for this session.
+            # Reads under a valid lease need no confirmation by a majority. Even if this leader is deposed, its successor cannot
+            # have changed the volume yet, because its grace period waits for this session.
             has_lease = frame.has_lease and stream.reads_under_lease
             self._requests.execute(session, stream, requests, WITH_LEASE if has_lease else WITHOUT_LEASE)
 
@@ -109,7 +115,9 @@ class LeaderRole:
         self.route(session, stream, frame, frame.requests[:])
 
     def _note_open(self, stream: Stream, inodes: MutableSequence[int]) -> bool:
-        """Record files that a mount has opened under a lease, and take them off the list. False if the turn ends first."""
+        """Record files that a mount has opened under a lease, popping them from `inodes`. Returns False if its turn
+        ends first.
+        """
         lane, open_files = stream.lane, self._tables.open_files
         while inodes and lane.share.clock() <= lane.ends_s:
             ino = inodes.pop()
@@ -135,11 +143,11 @@ class LeaderAuthority(Authority):
             return []  # the service deletes them
         return self.background.deletes.assign(session.id, session.volume, limit, name_of(session.identity))
 
-    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
-        least, seq = asked.needed, asked.commit
+    def reserve(self, session: LiveSession, inode: Inode, request: meta_pb2.ReserveQuota) -> tuple[int, int]:
+        needed_bytes, seq = request.needed, request.commit
         if seq and (seq <= session.acked_seq or machine.find_result(self.tables.shown, session.id, seq) is not None):
-            least = 0  # the state has charged that commit
-        return self.tables.reservations.reserve(session.id, inode, least, asked.wanted, renews=asked.renews)
+            needed_bytes = 0  # that commit is already applied and charged
+        return self.tables.reservations.reserve(session.id, inode, needed_bytes, request.wanted, renews=request.renews)
 
     def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         self.tables.reservations.give_back(session.id, returned.pool, returned.bytes, returned.grants)

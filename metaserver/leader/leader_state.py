@@ -1,7 +1,7 @@
-"""Everything that exists only while this node leads a cluster that is no mirror. Besides the components of elected_state.py:
+"""The state that exists only while this node leads a cluster that is not a mirror. It adds to elected_state.py:
 
     leasing      where leases may be granted                              leasing.py
-    followed_by  the mirrors, and how far they have come                  mirror/known_mirrors.py
+    followed_by  the mirrors, and their current progress                  mirror/known_mirrors.py
     archiver     the copy of the state in the store of the backups        backup/archiver.py
     background   orphans, the trash, clones, deletes                      background_work.py
     moving       the volumes that leave this Raft group or arrive         moving.py
@@ -49,7 +49,7 @@ _MIRRORS_INTERVAL_S: Final = 1.0
 
 
 class LeaderState(ElectedState, WriteConditions):
-    """`predecessor`: the cluster that this one has replaced, if it is a promoted mirror."""
+    """The components of a leader. In a promoted mirror, `predecessor` is the cluster that it has replaced."""
 
     is_mirror = False
 
@@ -58,11 +58,13 @@ class LeaderState(ElectedState, WriteConditions):
         record_of, ttl_s = partial(reads.session, store), config.session_ttl_s
         sessions = Sessions(writes, record_of, resources.clock, self, ttl_s=ttl_s, sessions_max=config.sessions_max)
         super().__init__(resources, writes, sessions)
-        tables, turn = self.tables, succession.predecessor(store)
+        tables, predecessor = self.tables, succession.predecessor(store)
         self.leasing: Final = Leasing(resources, tables, writes, self.stores)
         self.followed_by: Final = Mirrors(resources, writes)
         self.predecessor: Final = (
-            Predecessor(resources, turn) if turn is not None and turn.own == resources.cluster_id() else None
+            Predecessor(resources, predecessor)
+            if predecessor is not None and predecessor.own == resources.cluster_id()
+            else None
         )
         self.archiver: Final = Archiver(resources)
         self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases)
@@ -110,9 +112,9 @@ class LeaderState(ElectedState, WriteConditions):
         return self.background.policies.failures(volume)
 
     def copied_ns(self) -> int | None:
-        """The steady time up to which the mirrors and the backups have all entries; None if none of them lacks any."""
+        """The steady time up to which the mirrors and the backups have all entries, or None if all are up to date."""
         limits = (self.followed_by.needed_ns(), self.archiver.needed_ns())
-        return min([one for one in limits if one is not None], default=None)
+        return min([limit for limit in limits if limit is not None], default=None)
 
     def _make_writes(self, resources: ServerResources) -> Writes:
         return Writes(
@@ -139,7 +141,7 @@ class LeaderState(ElectedState, WriteConditions):
             self.supervision,
             self.tables.streams,
             self.tables,  # before orphans: an inode that is held open must not be reaped
-            self.leasing.lessor,  # the same
+            self.leasing.lessor,  # also before orphans
             self.background.orphans,
             self.background.sweeper,
             self.background.deletes,
@@ -162,7 +164,7 @@ class LeaderState(ElectedState, WriteConditions):
         self.background.orphans.load(reads.orphans(store))
         sessions = list(reads.sessions(store))
         self.sessions.load(sessions)
-        self.leases.load([one for one in sessions if not one.dormant])
+        self.leases.load([session for session in sessions if not session.dormant])
         self.stores.load()
         self.background.start(tasks, self._objects)
         tasks.start("catalog", self.catalog.run)
@@ -192,9 +194,9 @@ class LeaderState(ElectedState, WriteConditions):
 
     def space_short(self, reason: str | None) -> None:
         super().space_short(reason)
-        self.leasing.recall_forbidden()  # mounts may not answer for what is refused
+        self.leasing.recall_forbidden()  # a leaseholder must not report success for changes that will be refused
 
-    # --- from one component to a later one ---
+    # --- callbacks from a component to one that is created after it ---
 
     def refusal(self, item: Item, volume: int) -> str:
         return self.stores.refusal(item, volume)

@@ -1,4 +1,6 @@
-"""What the sessions have only at the leader, besides serving/session_tables.py: quota reservations, leases, and orphans."""
+"""The session tables that only the leader has, in addition to serving/session_tables.py: quota reservations, leases and
+orphans.
+"""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ from keelfs.raft.membership import SINGLE_NAME, Member
 
 _log = get_logger(__name__)
 
-_AGAIN_S: Final = 0.5
+_RETRY_S: Final = 0.5
 _PAUSED: Final = Ending(End.UNAVAILABLE, "starting", "a switchover to another site is under way; resume the session")
 _CONFIRM_S: Final = 2.0
 _REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced its state to catch up; resume the session")
@@ -58,9 +58,9 @@ class Leadership:
         self._name = resources.config.name or SINGLE_NAME
         self.changed: Final = asyncio.Event()
         self._closed: Ending | None = STARTING
-        self._past: list[ServingState] = []
-        self._asking = BackgroundTasks()  # the mirrors, before a leadership begins
-        self._renewal = BackgroundTasks()  # of the current leadership
+        self._ended_states: list[ServingState] = []
+        self._mirror_check = BackgroundTasks()  # asks the mirrors about a promotion before a leadership begins
+        self._renewal = BackgroundTasks()  # restarts the current leadership
         self.opened_s: float | None = None  # when the state was recovered; None: not yet
         self.leader_state: LeaderState | MirrorState | None = None
         self.proxy_state: ProxyState | None = None
@@ -77,7 +77,7 @@ class Leadership:
         return leader
 
     def source_report(self) -> SourceReport | None:
-        """The latest status from this mirror's source. None if this cluster is no mirror or another node leads it."""
+        """The latest status from this mirror's source. None if this cluster is not a mirror, or another node leads it."""
         return self.leader_state.follower.source_report if isinstance(self.leader_state, MirrorState) else None
 
     def current(self) -> SessionStreams | Ending:
@@ -93,7 +93,10 @@ class Leadership:
         return self._closed is None and not self._replicator.membership.is_single and mirror.find(self._resources.store) is None
 
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None:
-        """The handler for streams that any node may serve. `if_in_use`: only if it has some."""
+        """Return the proxy's stream handler, starting the proxy if needed, or None if this node cannot be a proxy.
+
+        With `if_in_use`, return the handler only if the proxy already has streams.
+        """
         if if_in_use and (self.proxy_state is None or not len(self.proxy_state.tables.streams)):
             return None
         if self.proxy_state is None and self.may_proxy():
@@ -103,7 +106,7 @@ class Leadership:
         return self.proxy_state.stream_handler if self.proxy_state is not None else None
 
     async def reaches_leader(self) -> bool:
-        """Whether another node leads and is alive, and the state here has all that it has committed."""
+        """Whether another node is a live leader, and this node has applied everything that the leader has committed."""
         leader = self.leader
         if leader is None or leader.name == self._name:
             return False
@@ -126,7 +129,7 @@ class Leadership:
         return record is not None and not record.dormant and hmac.compare_digest(record.secret, secret)
 
     def downlinks(self) -> Downlinks | None:
-        """What takes the links of proxies now."""
+        """Return the component that accepts links from proxies, or None on a follower or a mirror."""
         return self.leader_state.downlinks if isinstance(self.leader_state, LeaderState) else None
 
     def elsewhere(self) -> Ending:
@@ -156,11 +159,13 @@ class Leadership:
 
     def switch(self, leading: bool) -> None:
         """Handle a change of role: `leading` says whether this node leads now."""
-        self._asking.cancel()
+        self._mirror_check.cancel()
         store = self._resources.store
         if leading and mirror.find(store) is None and succession.fence(store) is None and any(positions.all_positions(store)):
+            # A mirror may have been promoted while this cluster was down. Serve nothing until the mirrors have been asked, or
+            # both clusters could accept writes.
             self._change(leading=False)
-            self._asking.start(self._ask_and_begin())
+            self._mirror_check.start(self._ask_and_begin())
         else:
             self._change(leading=leading)
 
@@ -181,7 +186,7 @@ class Leadership:
                 await promotion.fence_if_replaced(self._resources)
             except ReplicationError as error:
                 _log.warning("another cluster has replaced this one, and that could not be saved", reason=str(error))
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_S)
             except Exception as error:
                 self._resources.on_fatal(error)
                 return
@@ -192,7 +197,7 @@ class Leadership:
     async def settled(self) -> None:
         """Wait for a leadership that is about to begin, after an election or a promotion."""
         await self._renewal.wait()
-        await self._asking.wait()
+        await self._mirror_check.wait()
 
     def renew(self) -> None:
         """Begin a new leadership because the state was changed outside the current one (a repair, or a cluster that owns its
@@ -204,16 +209,17 @@ class Leadership:
     def close(self) -> None:
         """End every stream and accept no new ones: the server is stopping."""
         self._closed = STOPPING
-        self._asking.cancel()
+        self._mirror_check.cancel()
         self._end_proxy(STOPPING)
         if self.leader_state is not None:
             self._end(STOPPING, Stopped("the server is stopping"))
 
     async def stopped(self) -> None:
         """Return when the tasks of all leaderships have ended."""
-        for leader_state in (*self._past, *([self.leader_state] if self.leader_state is not None else [])):
-            await leader_state.stopped()
-        self._past.clear()
+        current = [self.leader_state] if self.leader_state is not None else []
+        for state in (*self._ended_states, *current):
+            await state.stopped()
+        self._ended_states.clear()
         await self._renewal.wait()
 
     def _begin(self) -> None:
@@ -252,7 +258,7 @@ class Leadership:
         if proxy is not None:
             self._subscribe()
             proxy.end(ending)
-            self._past.append(proxy)
+            self._ended_states.append(proxy)
 
     @property
     def handlers(self) -> Handlers:
@@ -271,7 +277,7 @@ class Leadership:
             self._renewal.start(self._renew_when_answered(self.leader_state))
 
     async def _renew_when_answered(self, leader_state: LeaderState | MirrorState) -> None:
-        await leader_state.writes.wait_for_answers()  # or a promotion that has succeeded would be reported as failed
+        await leader_state.writes.wait_for_answers()  # otherwise a successful promotion would be reported as failed
         self._change(leading=True)
 
     def _end(self, ending: Ending, error: NotLeader | Stopped) -> None:
@@ -281,5 +287,5 @@ class Leadership:
         self._subscribe()
         streams = len(leader_state.tables.streams)
         leader_state.step_down(ending, error)
-        self._past = [one for one in self._past if not one.is_stopped] + [leader_state]
+        self._ended_states = [state for state in self._ended_states if not state.is_stopped] + [leader_state]
         _log.info("this node no longer leads", node=self._name, leader_state=self.leaderships, streams=streams)

@@ -53,8 +53,8 @@ class Leasing:
         )
 
     def start(self, tasks: LeaderTasks) -> None:
-        tasks.every(LEASE_S / 25, "leases", self._look)
-        tasks.start("claims", self._tend_claims)
+        tasks.every(LEASE_S / 25, "leases", self._check_leases)
+        tasks.start("claims", self._maintain_claims)
 
     def drop_session(self, session: int) -> None:
         self.admission.drop_session(session)
@@ -62,12 +62,16 @@ class Leasing:
 
     @contextlib.asynccontextmanager
     async def suspended(self, *numbers: int, tops: Sequence[int] = ()) -> AsyncIterator[None]:
-        """Recall the leases in these volumes, and grant none in this context. `tops`: recall only for these trees."""
+        """Recall the leases in the volumes `numbers`, and grant none within this context.
+
+        If `tops` is given, recall only from mounts with leases in the trees below those directories.
+        """
+        # Stop granting first. Otherwise busy mounts could acquire new leases as fast as the old ones are recalled.
         for volume in numbers:
             self._leases.bar(volume, 1)
         try:
-            while wanted := [one for volume in numbers for one in self._leases.everything(volume, tops)]:
-                await self._leases.answered(wanted)  # meanwhile, a rename may bring other leases into the trees
+            while recalls := [recall for volume in numbers for recall in self._leases.everything(volume, tops)]:
+                await self._leases.answered(recalls)  # meanwhile, a rename may bring other leases into the trees
             yield
         finally:
             for volume in numbers:
@@ -84,7 +88,9 @@ class Leasing:
         while True:
             try:
                 async with self.suspended(volume, tops=tops):
-                    require_grants()  # a revocation ends the caller's own blocking session, and so this wait
+                    # Authorize every attempt. A tenant could otherwise block its own call with a claim, and the call would run
+                    # just when the revocation of its grant ends the blocking session.
+                    require_grants()
                     return await change(self._leases.claims)
             except Blocked as blocked:
                 settled = asyncio.Event()
@@ -100,11 +106,11 @@ class Leasing:
             if not self._may_lease(volume):
                 self._leases.wait(self._leases.everything(volume))
 
-    def _look(self) -> None:
+    def _check_leases(self) -> None:
         self._leases.revoke_overdue()
         self.recall_forbidden()
 
-    async def _tend_claims(self) -> None:
+    async def _maintain_claims(self) -> None:
         while True:
             await asyncio.sleep(CLAIMS_INTERVAL_S)
             for removal in self._leases.claims.take_removals():
@@ -124,7 +130,7 @@ class Leasing:
                 await self._sessions.close(session, expired=True)
 
     def _may_lease(self, volume: int, session: int = 0) -> bool:
-        """Whether every change in the volume will be accepted, so that a mount may answer for it."""
+        """Whether the leader will accept every change in the volume, so that a mount may safely report success locally."""
         if succession.fence(self._txn) is not None or self._is_synchronous(volume) or self._txn.get(keys.quarantine(volume)):
             return False
         if self.admission.growth.is_vast(volume) or self._stores.why_barred(volume, session):

@@ -37,7 +37,7 @@ class _NoObstacles:
 
 
 class MirrorState(ElectedState):
-    """`source`: what this cluster mirrored when the leadership began."""
+    """The components of a mirror's leader. `source` is the mirror record as of the start of the leadership."""
 
     is_mirror = True
 
@@ -58,23 +58,23 @@ class MirrorState(ElectedState):
         observers = tables.permits, self.stores, self.supervision, tables.streams, tables.reservations, tables.interest
         return Observers(*observers, self.catalog, each_entry=each_entry, on_costly=self.supervision.on_costly)
 
-    def status(self, at: mirror.Mirror) -> changelog_pb2.MirrorStatusReply:
-        """The mirror's progress and troubles, for `keelfs mirror status` and for the verdict."""
-        reported = self.follower.source_report
+    def status(self, record: mirror.Mirror) -> changelog_pb2.MirrorStatusReply:
+        """Return the mirror's progress and errors, for `keelfs mirror status` and the health verdict."""
+        report = self.follower.source_report
         return changelog_pb2.MirrorStatusReply(
             is_mirror=True,
-            source=at.source,
-            source_cluster=at.cluster,
-            index=at.index,
-            source_index=reported.index,
-            lag_ms=self.follower.behind_ns(at) // 1_000_000,
+            source=record.source,
+            source_cluster=record.cluster,
+            index=record.index,
+            source_index=report.index,
+            lag_ms=self.follower.behind_ns(record) // 1_000_000,
             silent_ms=int(self.follower.silent_s * 1000),
-            trouble=at.halted or reported.trouble,
-            halted=bool(at.halted),
-            needs_copy=bool(at.halted) or reported.needs_copy,
+            trouble=record.halted or report.trouble,
+            halted=bool(record.halted),
+            needs_copy=bool(record.halted) or report.needs_copy,
             lapsed=self.reports.lapsed,
-            through=at.through,
-            **self.copying.status(at),
+            through=record.through,
+            **self.copying.status(record),
         )
 
     def begin(self) -> None:

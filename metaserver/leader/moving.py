@@ -1,7 +1,7 @@
-"""Connects the moves of volumes to one leadership: it runs their departures, and takes sessions over or lets them go.
+"""Connects volume moves to one leadership: it runs the departures, and loads or unloads the sessions of moved volumes.
 
-For one volume, freezing it is like the end of a leadership, and thawing it like the start of one. So its mounts go through what
-they know from a failover, and the other volumes notice nothing.
+Freezing a volume acts like the end of a leadership for that volume, and thawing it like the start of one. So its mounts see an
+ordinary failover, and other volumes are unaffected.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class MovingLeader(Protocol):
 
 
 class Moving:
-    """`departures`: by volume."""
+    """Runs the volume moves of one leadership. `departures` has the outgoing moves, by volume."""
 
     def __init__(self, resources: ServerResources, serving: MovingLeader, tasks: LeaderTasks, catalog: Catalog) -> None:
         self._txn = store = resources.store
@@ -81,7 +81,10 @@ class Moving:
         assert isinstance(item.op, LeaveVolume | ReceiveVolume)
         volume = item.op.volume
         if result.first:
-            (self._let_go if moves.is_frozen(self._txn, volume) else self._take_over)(volume)
+            if moves.is_frozen(self._txn, volume):
+                self._unload(volume)
+            else:
+                self._take_over(volume)
         if isinstance(item.op, LeaveVolume):
             self._depart(volume)
 
@@ -105,19 +108,19 @@ class Moving:
         return StepAnswer(Result(reply.errno, reply.detail, count=reply.has_more), reply.steady_ns)
 
     def _sessions_of(self, volume: int) -> list[int]:
-        found = self._txn.scan(keys.SESSION)
-        return [keys.number_at(key) for key, value in found if codec.root_of_session(value)[0] == volume]
+        records = self._txn.scan(keys.SESSION)
+        return [keys.number_at(key) for key, value in records if codec.root_of_session(value)[0] == volume]
 
-    def _let_go(self, volume: int) -> None:
-        """Give up a volume's clones and unload its sessions. Their streams have ended already (session/stream_table.py)."""
+    def _unload(self, volume: int) -> None:
+        """Abort a volume's clones and unload its sessions. Their streams have ended already (session/stream_table.py)."""
         self._serving.background.clones.give_up(volume)
         self._serving.tables.sessions.unload(self._sessions_of(volume))
 
     def _take_over(self, volume: int) -> None:
         serving = self._serving
-        sessions: list[SessionRecord] = [one for one in reads.sessions(self._txn) if one.volume == volume]
+        sessions: list[SessionRecord] = [session for session in reads.sessions(self._txn) if session.volume == volume]
         serving.tables.reservations.forget_limits(volume)
         serving.stores.reload(volume)
         serving.background.begin_grace(volume)
         serving.tables.sessions.load(sessions)
-        serving.tables.leases.load([one for one in sessions if not one.dormant])
+        serving.tables.leases.load([session for session in sessions if not session.dormant])

@@ -1,4 +1,4 @@
-"""Everything that exists while this node is a proxy. It outlasts leaders, and may run beside this node's own leadership."""
+"""The state that exists while this node is a proxy. It survives leader changes, and may coexist with this node's leadership."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _READ_ONLY: Final = "this mount was started while the cluster had no leader, and
 
 
 class ProxyState(ServingState):
-    """The components of a proxy. `cluster` tells which node leads, and the time of the last contact with it."""
+    """The components of a proxy. `cluster` reports which node leads, and the time of the last contact with it."""
 
     def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
         tables = SessionTables(resources, self._local_sessions(resources))
@@ -41,7 +41,10 @@ class ProxyState(ServingState):
         return {ReceiveVolume: self._on_received}
 
     def _on_received(self, _: Item, result: Result) -> None:
-        """Drop the shared leases when a volume comes back: exclusive leases that it got elsewhere have not ended them."""
+        """Drop the shared leases when a volume moves back to this group.
+
+        They may be stale, because exclusive leases that the other group granted did not end them.
+        """
         if result.first and (uplink := self._link.get()) is not None:
             uplink.shared.clear()
 

@@ -1,8 +1,8 @@
 """What a node needs to serve mounts in any role: while it leads (elected_state.py), or as a proxy (proxy_state.py).
 
 sessions         which clients are attached                           session/sessions.py
-tables           what else they have: streams, open files, caches     serving/session_tables.py
-supervision      ends the sessions that may not go on                 serving/supervision.py
+tables           per-session records: streams, open files, caches     serving/session_tables.py
+supervision      ends the sessions that must not continue             serving/supervision.py
 stream_handler   takes their frames, and passes them to the role      serving/session_streams.py, serving/role.py
 """
 
@@ -38,7 +38,7 @@ from keelfs.metaserver.session.sessions import LiveSession, SessionOwner, Sessio
 class ServingState(SessionOwner):
     """The components that serve mounts in any role. Call `begin` once and `end` once; neither waits for anything."""
 
-    stream_handler: SessionStreams  # a subclass makes it, with its role
+    stream_handler: SessionStreams  # created by the subclass, which knows the role
 
     def __init__(self, resources: ServerResources, tables: SessionTables) -> None:
         self._resources = resources
@@ -53,7 +53,7 @@ class ServingState(SessionOwner):
         self._objects = ObjectRequests(resources, tables.shown)
 
     def _local_sessions(self, resources: ServerResources) -> Sessions:
-        """The sessions of a node that does not log them."""
+        """Create the session table for a proxy or a mirror, whose sessions are not in its log."""
         config, local = resources.config, LocalSessions(resources.time.steady_ns())
         sessions = Sessions(
             local, local.records.get, resources.clock, self, ttl_s=config.session_ttl_s, sessions_max=config.sessions_max
@@ -86,7 +86,7 @@ class ServingState(SessionOwner):
         why_read_only: str,
         uses: LocalUses | None = None,
     ) -> ServingRole:
-        """The role of a proxy or a mirror."""
+        """Create the serving role of a proxy or a mirror."""
         queries = self._queries(Authority(), obstacles)
         requests = Requests(
             self._resources, self.tables, self.supervision, queries, RefusedChanges(queries, why_read_only, uses)

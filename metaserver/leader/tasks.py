@@ -12,19 +12,22 @@ from keelfs.core.errors import CorruptState
 
 _log = get_logger(__name__)
 
-_DAMAGED_S: Final = 10.0
+_DAMAGE_RETRY_S: Final = 10.0
 
 
 class LeaderTasks:
-    """A task that meets damaged metadata starts again after a pause, because the other volumes still need it. Any other
-    exception goes to `on_fatal`."""
+    """Runs and supervises the tasks of one leadership.
+
+    A task that fails on damaged metadata is restarted after a pause, because the other volumes still need it. Any other
+    exception goes to `on_fatal`.
+    """
 
     def __init__(self, on_fatal: Callable[[BaseException], None]) -> None:
         self._on_fatal = on_fatal
         self._tasks = BackgroundTasks()
 
     def __len__(self) -> int:
-        """How many have not ended."""
+        """The number of running tasks."""
         return len(self._tasks)
 
     def start(self, name: str, body: Callable[[], Awaitable[None]]) -> None:
@@ -53,6 +56,6 @@ class LeaderTasks:
                 return await body()
             except CorruptState as damage:
                 _log.error("a task of the leader failed on damaged metadata; restarting it", task=name, damage=str(damage))
-                await asyncio.sleep(_DAMAGED_S)
+                await asyncio.sleep(_DAMAGE_RETRY_S)
             except Exception as error:
                 return self._on_fatal(error)

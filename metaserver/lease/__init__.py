@@ -3,8 +3,8 @@
 A recall asks for one directory, for EVERYTHING, or only for a REPORT: the leaseholder sends its changes and keeps its leases.
 Its steps are methods of LeaseTable (table.py):
 
-1. `wait`, or `answered` in a coroutine, begins it. `_ask` records it, unless the same recall is in progress.
-2. `_tell` sends a `Recall` (protos/meta.proto), and sends it again on a new stream.
+1. `wait`, or `answered` in a coroutine, begins it. `_start_recall` records it, unless the same recall is in progress.
+2. `_send_recall` sends a `Recall` (protos/meta.proto), and sends it again on a new stream.
 3. The mount answers in a `ClientFrame` (`HeldDirectories.recall` in keelfs/client/lease/held_directories.py).
 4. leader/leader_role.py passes the answer to `returned`. If none comes within a lease period, `revoke_overdue` ends it.
 

@@ -5,13 +5,13 @@
 - A member of a rotation first waits for its quantum (rotations.py).
 - A change also waits for the leaseholders whose headroom below a quota it may need (headroom.py).
 - An open waits while a policy's removal of its file is being logged (pending_removals.py).
-- A request whose answer sums up many directories waits for reports. The leaseholders keep their leases.
+- A request whose result aggregates many directories waits for reports: the leaseholders write back, but keep their leases.
 - A change from a leaseholder's journal never waits, because that would reorder the journal. If it would overwrite what another
-  mount has done since, it is refused (conflicts.py). If it only meets another mount's lease, the mount has to send it again.
+  mount has done since, it is refused (conflicts.py). If it merely runs into another mount's lease, its mount must resend it.
 
 A change from a journal has `at_ns`, the time at which the mount made it. It is late if its lease was revoked, or came from an
-earlier leader. Changes that no lease covers, late ones included, are tracked until they are applied. No lease is granted on a
-state that they are about to change.
+earlier leader. Changes that no lease covers, including late ones, are tracked until they are applied. No lease is granted on
+the inodes that they affect, because the leaseholder's copy would miss the change.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from keelfs.metaserver.lease import conflicts
 from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, any_owner, owner_scope
 from keelfs.metaserver.lease.pending_removals import PendingRemovals
-from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted, leasable_through
+from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, RecallKey, leasable_through
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
@@ -64,8 +64,11 @@ _Target = int | tuple[int, bytes]
 
 
 class _Charge(NamedTuple):
-    """What a change may cost. `rescopes`: it moves a directory to other limits, and with it all leases below. `assigns`: the
-    inodes whose owners it sets."""
+    """An upper bound on the quota that a change uses in the accounts of `scope`.
+
+    `rescopes` is set if the change moves a directory, and with it all leases below, under different quotas. `assigns` lists the
+    inodes whose owners the change sets.
+    """
 
     scope: Scope = ()
     cost_bytes: int = 0
@@ -78,8 +81,12 @@ _FREE: Final = _Charge()
 
 
 class _Change(NamedTuple):
-    """A change in progress. `moving`: the directories whose subdirectories it may move or remove. `targets`: the inodes and
-    names that it changes."""
+    """A change that has been submitted to the log, but not applied yet.
+
+    - `named`: the directories and inodes that the request refers to.
+    - `moving`: the directories whose subdirectories it may move or remove.
+    - `targets`: the inodes and names that it changes.
+    """
 
     volume: int
     named: list[int]
@@ -89,8 +96,10 @@ class _Change(NamedTuple):
 
 
 class Admission:
-    """Decides when a request may be executed, during one leadership. `unlimited`: the volumes that certainly have no limits;
-    `owners_unlimited`: those that have none for users and groups."""
+    """Decides when a request may be executed, during one leadership.
+
+    `unlimited` has the volumes that are known to have no limits, and `owners_unlimited` those without user or group quotas.
+    """
 
     def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int], owners_unlimited: Container[int]) -> None:
         self._txn = txn
@@ -100,10 +109,11 @@ class Admission:
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
         self.removals: Final = PendingRemovals()
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
+        # For each inode, the number of changes in progress that list it in `named`, `moving` and `charge.assigns`.
         self._named: Counter[int] = Counter()
         self._moving: Counter[int] = Counter()
         self._assigned: Counter[int] = Counter()
-        self._authors: dict[_Target, list[int]] = {}  # a session for each change of the target
+        self._authors: dict[_Target, list[int]] = {}  # target -> the session of each change in progress
         self._last_blocked: dict[int, int] = {}  # by session: the highest seq that a claim has blocked
 
     def limits_owners(self, volume: int) -> bool:
@@ -124,51 +134,69 @@ class Admission:
             return True
         if stream.session in table.rotations.directories:
             return True
+        # Under quotas, a change may need the headroom that is kept for the session's own leases.
         return stream.volume not in self._unlimited and bool(table.count(stream.session))
 
     def defers(
         self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
     ) -> bool:
-        """Whether the request has to wait. Then `again(reported)` is called later and must ask again. `reported`: the request
-        has waited for reports already."""
+        """Defer the request if it has to wait, and return whether it was deferred.
+
+        When the wait ends, `again(reported)` is called, and must repeat this check. `reported` means that the request has
+        already waited for the leaseholders' reports.
+        """
         table, message = self._table, getattr(request, kind)
         sums_up = _sums_up(stream, kind, message)
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged", "settle") or sums_up):
             return False
         if kind == "open" and self.removals.defers_open(message.ino, partial(again, reported)):
             return True
+        # Check the rotation before the leases. Otherwise this request would recall the lease from the member that has the
+        # quantum.
         if self._needs_quantum(stream.session, kind, message) and table.rotations.defer_until_quantum(
             stream.session, partial(again, reported)
         ):
             return True
-        # Renewals go first, or new reservations would take the quota of data that a mount has accepted.
+        # During the grace period, the state may lack changes that mounts made under the previous leader's leases, so requests
+        # wait. Renewals of quota reservations are exempt. If they waited too, new reservations could take the quota for data
+        # that a mount has already accepted.
         grace = [] if kind == "reserve_quota" and message.renews else table.grace(stream.volume, stream.session)
-        # One kind of obstacle at a time: the request asks again after each wait, because the leases change meanwhile. Reports
-        # are awaited only once, or busy leaseholders would hold the request back forever.
-        wanted = grace or self._in_the_way(stream.session, kind, message)
-        if not wanted and sums_up and not reported:
+        # Wait for one kind of obstacle at a time, and check again afterwards, because the leases change meanwhile. Reports are
+        # awaited only once, or busy leaseholders would hold the request back forever.
+        recalls = grace or self._recalls_for(stream.session, kind, message)
+        if not recalls and sums_up and not reported:
             leaseholders = table.leaseholders_near(stream.volume, _tops(stream))
-            wanted, reported = [(one, REPORT) for one in leaseholders if one != stream.session], True
-        if wanted:
-            table.wait(wanted, partial(again, reported))
+            recalls = [(leaseholder, REPORT) for leaseholder in leaseholders if leaseholder != stream.session]
+            reported = True
+        if recalls:
+            table.wait(recalls, partial(again, reported))
             return True
+        # No lease conflicts, but the holder of a revoked one may have unsent changes, such as a lock file (invariant L10). A
+        # change that opens a file must not wait here, because an unanswered open holds back its session's releases.
+        # `refusal_by_claim` makes the client retry it instead.
         if kind not in _OPENING and (blocker := self._blocker(stream, request, kind)):
             table.claims.wait(blocker, stream, partial(again, False))
             return True
         return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
 
     def refusal_by_claim(self, stream: Stream, request: meta_pb2.Request, kind: str) -> FsError | None:
-        """The answer to a blocked change that cannot wait here. Its client sends it again."""
+        """Return the error for a change that a claim blocks and that cannot wait at the leader, or None.
+
+        This applies to changes from a journal and to changes that open a file. The client resends them.
+        """
         if (request.at_ns or kind in _OPENING) and self._blocker(stream, request, kind):
             return FsError(errno.EAGAIN if request.at_ns else errno.EINPROGRESS, "another mount may have unsent changes here")
         return None
 
     def was_blocked_after(self, session: int, seq: int) -> bool:
-        """Whether a claim has blocked a later change of the session, which may keep it from acknowledging results."""
+        """Whether a claim has blocked one of the session's changes after `seq`, so that it cannot acknowledge later results."""
         return self._last_blocked.get(session, 0) > seq
 
     def _has_claims(self, session: int) -> bool:
-        """Whether claims cover a session's journal. One that has expired gets no leases until it has written back."""
+        """Whether claims still protect the session's journal.
+
+        False for a session that has expired: it lost its claims, and gets no new leases until it has written back.
+        """
         return bool(self._table.count(session) or self._table.claims.of_session(session))
 
     def _blocker(self, stream: Stream, request: meta_pb2.Request, kind: str) -> int:
@@ -176,11 +204,14 @@ class Admission:
         claims, session = self._table.claims, stream.session
         if kind not in _CONFLICTING or not claims.any_in(stream.volume):
             return 0
+        # A journal that is covered by its own claims is never blocked. After a failover, two sessions can have claims on one
+        # directory, and each would otherwise wait for the other to write back.
         if request.at_ns and self._has_claims(session):
             return 0
         message = getattr(request, kind)
         directories = footprint.parents(kind, message)
         with contextlib.suppress(CorruptState):  # applying the request will report the corruption
+            # A resent change that was already applied only fetches its stored result, so it cannot conflict.
             if machine.find_result(self._txn, session, request.seq) is not None:
                 return 0
             directories += [entry.ino for entry in footprint.entries(self._txn, kind, message) if entry.type == DIRECTORY_TYPE]
@@ -192,95 +223,112 @@ class Admission:
         return blocker
 
     def _needs_quantum(self, session: int, kind: str, message: Any) -> bool:
-        """Whether a member of a rotation uses its directory, or changes a file there, without the lease. Reads of files never
-        wait for a quantum: the Open that follows a cached open must arrive before the leader deletes a removed file."""
-        rotated = self._table.rotations.directories.get(session)
-        if rotated is None or kind not in footprint.FIELDS or self._table.holds(session, rotated):
+        """Whether the request must wait for the session's quantum in a rotation.
+
+        That is the case if a member without the lease uses the directory, or changes a file in it. Reads of files never wait:
+        the Open that follows a cached open must arrive before the leader deletes a removed file.
+        """
+        rotated_directory = self._table.rotations.directories.get(session)
+        if rotated_directory is None or kind not in footprint.FIELDS or self._table.holds(session, rotated_directory):
             return False
-        reached = footprint.parents(kind, message) + footprint.inodes(kind, message)
+        touched = footprint.parents(kind, message) + footprint.inodes(kind, message)
         if kind in wire.CHANGES:
             with contextlib.suppress(CorruptState):  # applying the request will report the corruption
-                reached += [one.parent for one in self._inodes(kind, message)]
-        return rotated in reached
+                touched += [inode.parent for inode in self._inodes(kind, message)]
+        return rotated_directory in touched
 
     def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
         return self._table.hidden_among(stream.session, inodes)
 
     async def reach(self, volume: Volume, path: bytes) -> None:
-        """Return when no lease is in the way of a path from the volume's root."""
-        while wanted := self._table.grace(volume.id) or self._on_path(0, volume.root, path):
-            await self._table.answered(wanted)
+        """Wait for the volume's grace period, and recall all leases along `path`, which starts at the volume's root."""
+        # Repeat, because a returned journal may create more of the path, and those directories may be leased too.
+        while recalls := self._table.grace(volume.id) or self._recalls_on_path(0, volume.root, path):
+            await self._table.answered(recalls)
 
-    def _on_path(self, session: int, start: int, path: bytes) -> list[Wanted]:
-        """The leases of others on the directories of a path, as far as the state knows the path."""
-        found = [start]
+    def _recalls_on_path(self, session: int, start: int, path: bytes) -> list[RecallKey]:
+        """Return the recalls for other sessions' leases along a path, as far as the path exists in the state."""
+        inodes = [start]
         with contextlib.suppress(FsError, CorruptState):
             for name in filter(None, path[: wire.PATH_BYTES_MAX].split(b"/")):
-                found.append(reads.lookup(self._txn, found[-1], name).ino)
-        return self._table.in_the_way(session, found)
+                inodes.append(reads.lookup(self._txn, inodes[-1], name).ino)
+        return self._table.in_the_way(session, inodes)
 
-    def _in_the_way(self, session: int, kind: str, message: Any) -> list[Wanted]:
+    def _recalls_for(self, session: int, kind: str, message: Any) -> list[RecallKey]:
+        """Return the recalls for other sessions' leases that cover anything the request uses (invariant L1)."""
         if not self._table.others_hold(session):
             return []
         if kind == "resolve":
-            return self._on_path(session, message.start, message.path)
-        if kind == "lookup":  # the name may be ".."
-            return self._on_path(session, message.parent, message.name.partition(b"/")[0])
+            return self._recalls_on_path(session, message.start, message.path)
+        if kind == "lookup":  # Resolve it like a path, because the name may be "..", which is not a stored entry.
+            return self._recalls_on_path(session, message.parent, message.name.partition(b"/")[0])
         if kind not in footprint.FIELDS:
             return []
-        reached = footprint.parents(kind, message)
+        touched = footprint.parents(kind, message)
         with contextlib.suppress(CorruptState):  # applying the request will report the corruption
             for entry in footprint.entries(self._txn, kind, message):
-                reached.append(entry.ino)
+                touched.append(entry.ino)
                 if kind == "rename":
-                    reached += self._table.restored_with(entry.ino, message.parent)
+                    # Restoring a tree from the trash must end the leases inside it, or their holders would keep removing files.
+                    touched += self._table.restored_with(entry.ino, message.parent)
             for inode in self._inodes(kind, message):
-                reached += self._table.covering(inode)
-        return self._table.in_the_way(session, reached)
+                touched += self._table.covering(inode)
+        return self._table.in_the_way(session, touched)
 
     def _inodes(self, kind: str, message: Any) -> list[Inode]:
         return footprint.find_all(self._txn, footprint.inodes(kind, message))
 
-    def _awaits_headroom(self, stream: Stream, request: meta_pb2.Request, kind: str, then: Callable[[], None]) -> bool:
-        """Recall the leaseholders that a change displaces, if there are any. Nobody takes their place meanwhile."""
+    def _awaits_headroom(self, stream: Stream, request: meta_pb2.Request, kind: str, resume: Callable[[], None]) -> bool:
+        """Recall the leaseholders that a change displaces. If there are any, return True and call `resume` afterwards."""
         table, volume, message = self._table, stream.volume, getattr(request, kind)
         scope, cost_bytes, rescopes, changes, _ = self._charge(stream, request, kind)
+        # A lease's accounts are fixed when it is granted. After its directory has moved under other quotas, it would keep
+        # headroom in the wrong accounts, so such a move recalls regardless of the free space.
         displaced = (
             table.leaseholders_in(volume, _tops(stream)) if rescopes else table.headroom.displaced(scope, cost_bytes, changes)
         )
         if not displaced and kind == "rename" and message.parent != message.parent2:
-            displaced = self._left_behind(volume, message)
+            displaced = self._cut_off_by_rename(volume, message)
         if not displaced:
             return False
 
         def returned() -> None:
             table.bar(volume, -1)
-            then()
+            resume()
 
+        # Grant no leases while the change waits. Otherwise new leaseholders could take the freed headroom and starve it.
         table.bar(volume, 1)
         table.wait([(session, EVERYTHING) for session in displaced], returned)
         return True
 
-    def _left_behind(self, volume: int, rename: meta_pb2.Rename) -> list[int]:
-        """The leaseholders from whose subtrees a rename takes a directory. Their journals would be refused afterwards."""
+    def _cut_off_by_rename(self, volume: int, rename: meta_pb2.Rename) -> list[int]:
+        """Return the leaseholders for which a rename moves a directory out of the granted subtree.
+
+        They must write back first, because their changes in that directory would be refused afterwards.
+        """
         moves = [(rename.parent, rename.name, rename.parent2), (rename.parent2, rename.name2, rename.parent)]
-        found: list[int] = []
+        leaseholders: list[int] = []
         with contextlib.suppress(CorruptState):  # applying the request will report the corruption
             for source, name, target in moves[: 2 if rename.flags & RENAME_EXCHANGE else 1]:
                 entry = directory.find(self._txn, source, name[: NAME_MAX + 1])
                 subtrees = self._table.subtrees(volume) if entry is not None and entry.type == DIRECTORY_TYPE else {}
-                found += self._losing(subtrees, source, target) if subtrees else ()
-        return found
+                if subtrees:
+                    leaseholders += self._losing_access(subtrees, source, target)
+        return leaseholders
 
-    def _losing(self, subtrees: dict[int, Subtree], source: int, target: int) -> Iterator[int]:
-        """The leaseholders that can enter `source` and not `target`. After the work of one walk: all whose subtree has
-        `source`."""
-        above, left = {number for number, _ in quotas.above(self._txn, source)}, ancestors.REACH
-        for leaseholder, one in subtrees.items():
-            before = one.work
-            if one.top in above and (left <= 0 or (one.may_enter(source) and not one.may_enter(target))):
+    def _losing_access(self, subtrees: dict[int, Subtree], source: int, target: int) -> Iterator[int]:
+        """Yield the leaseholders that may enter `source` but not `target`.
+
+        The permission checks share a budget of `ancestors.REACH`. Once that is spent, every leaseholder whose subtree contains
+        `source` is yielded unchecked, because a needless recall is harmless.
+        """
+        above = {number for number, _ in quotas.above(self._txn, source)}
+        budget = ancestors.REACH
+        for leaseholder, subtree in subtrees.items():
+            work_before = subtree.work
+            if subtree.top in above and (budget <= 0 or (subtree.may_enter(source) and not subtree.may_enter(target))):
                 yield leaseholder
-            left -= one.work - before
+            budget -= subtree.work - work_before
 
     def _charge(self, stream: Stream, request: meta_pb2.Request, kind: str) -> _Charge:
         if stream.volume in self._unlimited or kind not in footprint.FIELDS:
@@ -292,52 +340,60 @@ class Admission:
             return _FREE  # the change will fail
 
     def _with_owners(self, charge: _Charge, stream: Stream, request: meta_pb2.Request, kind: str) -> _Charge:
-        """Add the accounts of the users and groups that a change may charge. The state names them, unless a change in progress
-        may make the state outdated. Then the change counts as taking everything from everybody."""
+        """Extend `charge` with the accounts of the users and groups that the change may charge.
+
+        The owners are read from the state. If they cannot be known yet, the change counts as using all headroom of all owners.
+        """
         message = getattr(request, kind)
-        named = footprint.inodes(kind, message)
+        inodes = footprint.inodes(kind, message)
         owners, restored_bytes = self._owners(kind, message)
-        is_chown = kind == "setattr" and self._may_give_away(request, owners)
-        if self._has_unknown_owners(stream.session, request, kind, named, is_chown=is_chown):
+        is_chown = kind == "setattr" and self._may_change_owner(request, owners)
+        if self._has_unknown_owners(stream.session, request, kind, inodes, is_chown=is_chown):
             scope: Scope = (any_owner(stream.volume),)
             cost_bytes = BYTES_MAX
         else:
             scope = owner_scope(stream.volume, owners)
             cost_bytes = (charge.cost_bytes or footprint.cost_bytes(self._txn, kind, message)) + restored_bytes
-            if request.after:  # the journal before it charges only reserved owners, and at most a window
+            # This change follows journal changes that may not be applied yet, and that may alter the file's owner or size.
+            # Those can charge only owners that the session has reserved, and add at most one window.
+            if request.after:
                 scope += tuple(self._table.headroom.reserved(stream.session))
                 cost_bytes += is_chown * footprint.WINDOW_BYTES
-        assigns = tuple(named if is_chown else footprint.new_inodes(kind, message))
+        assigns = tuple(inodes if is_chown else footprint.new_inodes(kind, message))
         return _Charge(tuple({*charge.scope, *scope}), cost_bytes, charge.rescopes, footprint.count(kind, message), assigns)
 
     def _owners(self, kind: str, message: Any) -> tuple[list[int], int]:
-        """The owners that a change charges in the present state, and the bytes that it restores to them from the trash."""
+        """Return the owners that a change charges in the current state, and the bytes that it restores from the trash."""
         txn = self._txn
         owners = footprint.owners(txn, kind, message)
         if kind != "rename":
             return owners, 0
-        moved = footprint.find_all(txn, [one.ino for one in footprint.entries(txn, kind, message)])
-        restored = [one for one in moved if one.flags & TRASHED]
+        moved = footprint.find_all(txn, [entry.ino for entry in footprint.entries(txn, kind, message)])
+        restored = [inode for inode in moved if inode.flags & TRASHED]
         whiteout = footprint.owners(txn, "mknod", message) if message.flags & RENAME_WHITEOUT else []
         return owners + footprint.owners_of(restored) + whiteout, sum(map(bytes_of, restored))
 
-    def _may_give_away(self, request: meta_pb2.Request, owners: list[int]) -> bool:
-        """Whether a SetAttr may give its inode to another user or group. `owners`: the old ones and the new ones."""
-        names_old_owners = len(set(owners)) == 2  # one user and one group
+    def _may_change_owner(self, request: meta_pb2.Request, owners: list[int]) -> bool:
+        """Whether a SetAttr may change its inode's user or group. `owners` lists both the current and the requested ones."""
+        keeps_owners = len(set(owners)) == 2  # one user and one group
+        # A chown to the current owners looks like a no-op, but is not if an unapplied change sets other owners first.
         may_be_outdated = bool(request.after) or request.setattr.ino in self._assigned
-        return bool(footprint.new_owners(request.setattr)) and (may_be_outdated or not names_old_owners)
+        return bool(footprint.new_owners(request.setattr)) and (may_be_outdated or not keeps_owners)
 
     def _has_unknown_owners(
-        self, session: int, request: meta_pb2.Request, kind: str, named: list[int], *, is_chown: bool
+        self, session: int, request: meta_pb2.Request, kind: str, inodes: list[int], *, is_chown: bool
     ) -> bool:
-        """Whether the state cannot tell whom a change charges, or how much: it copies a tree, its inode is not created yet, or
-        a chown races with another change of the inode."""
+        """Whether the state does not show which owners a change charges, or how much.
+
+        That is the case if the change copies a tree, if its inode is not created yet, or if a chown races with another change
+        of the inode.
+        """
         if kind in _COPYING_TREES:
             return True
-        if not request.after and any(inode_creation.is_allocated(self._txn, session, ino) for ino in named):
+        if not request.after and any(inode_creation.is_allocated(self._txn, session, ino) for ino in inodes):
             return True
-        rivals = self._named if is_chown else self._assigned
-        return kind not in footprint.NEUTRAL and not rivals.keys().isdisjoint(named)
+        racing = self._named if is_chown else self._assigned
+        return kind not in footprint.NEUTRAL and not racing.keys().isdisjoint(inodes)
 
     def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
         txn, scope_of = self._txn, partial(self._table.headroom.scope, volume)
@@ -347,27 +403,36 @@ class Admission:
         elif parents:
             scopes = [scope_of(parents)]
         else:
-            named = self._inodes(kind, message)[::-1]  # the target of a copy first
-            scopes = [scope_of(ino for one in named for ino in ancestors.parents_of(txn, one))]
+            inodes = self._inodes(kind, message)[::-1]  # the target of a copy first
+            scopes = [scope_of(ino for inode in inodes for ino in ancestors.parents_of(txn, inode))]
         scope = scopes[0] if len(scopes) == 1 else tuple(dict.fromkeys(scopes[0] + scopes[1]))
         if not scope:
             return _FREE
-        moves_directory = kind == "rename" and any(one.type == DIRECTORY_TYPE for one in footprint.entries(txn, kind, message))
+        moves_directory = kind == "rename" and any(
+            entry.type == DIRECTORY_TYPE for entry in footprint.entries(txn, kind, message)
+        )
         cost_bytes = BYTES_MAX if kind in _COPYING_TREES else footprint.cost_bytes(txn, kind, message)
         return _Charge(scope, cost_bytes, moves_directory and scopes[0] != scopes[-1], footprint.count(kind, message))
 
     # --- changes from a journal ---
 
     def conflict(self, session: int, request: meta_pb2.Request, kind: str) -> FsError | None:
-        """Why a change whose data a mount has already accepted cannot be applied. EAGAIN: not yet."""
+        """Check a change that the mount has already reported as successful, and return the error that refuses it, or None.
+
+        EAGAIN means that the mount must resend the change. EIO is final.
+        """
         table = self._table
+        # A change without `at_ns` gets here only if the mount accepted its data before the session expired.
         is_late = table.is_late(session) or not request.at_ns
         if kind not in footprint.FIELDS or not (is_late or table.others_hold(session)):
             return None
+        # A resent change that was already applied must get its first result. Checked again, it could conflict with its own
+        # effect.
         if machine.find_result(self._txn, session, request.seq) is not None:
             return None
-        if request.at_ns and (wanted := self._in_the_way(session, kind, getattr(request, kind))):
-            table.wait(wanted)
+        if request.at_ns and (recalls := self._recalls_for(session, kind, getattr(request, kind))):
+            # Start the recall, but do not wait for it: later changes of the journal would overtake this one.
+            table.wait(recalls)
             return FsError(errno.EAGAIN, "another mount holds the directory now")
         try:
             return self._overwrites(session, request, kind) if is_late else None
@@ -375,37 +440,46 @@ class Admission:
             return FsError(errno.EIO, f"the metadata is damaged: {damage}")
 
     def _overwrites(self, session: int, request: meta_pb2.Request, kind: str) -> FsError | None:
+        """Return an error if a late change would overwrite another mount's work (invariant L4), or None."""
         message = getattr(request, kind)
-        if why := conflicts.of(self._txn, session, request, kind):
-            return FsError(errno.EIO, why)
-        if not self._has_claims(session) and (why := conflicts.of_moves(self._txn, session, request, kind)):
-            return FsError(errno.EIO, why)
+        if reason := conflicts.of(self._txn, session, request, kind):
+            return FsError(errno.EIO, reason)
+        # Claims keep other mounts out of a tree that this mount has renamed. Without them, each moved file must be checked.
+        if not self._has_claims(session) and (reason := conflicts.of_moves(self._txn, session, request, kind)):
+            return FsError(errno.EIO, reason)
         renamed = self._renamed_victims(session, request, kind) if request.after or kind == "run" else []
         if any(is_rewritten(self._txn, session, file.ino, step.seen) for step, file in renamed):
             return FsError(errno.EIO, REWRITTEN)
-        changed = footprint.inodes(kind, message) + [one.ino for one in footprint.entries(self._txn, kind, message)]
+        changed = footprint.inodes(kind, message) + [entry.ino for entry in footprint.entries(self._txn, kind, message)]
         changed += [file.ino for _, file in renamed]
         targets: list[_Target] = [*changed, *footprint.names(kind, message)]
+        # The checks above see only applied changes. Another mount's change that is still in the log would be applied first, and
+        # then overwritten unnoticed. Appends are exempt, because they merge.
         is_append = kind == "commit_slices" and message.append
         if not is_append and self._others_change(session, targets):
             return FsError(errno.EAGAIN if request.at_ns else errno.EIO, "another mount is changing the same file")
         return None
 
     def _renamed_victims(self, session: int, request: meta_pb2.Request, kind: str) -> list[tuple[meta_pb2.Request, Inode]]:
-        """The files from which a change may take a name that the state does not show yet, because their rename is not applied.
-        Only files in the directories of such renames count, so that a refusal tells nothing about others."""
+        """Return the files that a change may remove or replace under a name that an unapplied rename will give them.
+
+        Each file comes with its request or step. Only files in the directories of such renames count, so that a refusal reveals
+        nothing about other files.
+        """
         if not (victims := conflicts.victims(self._txn, request, kind)):
             return []
         moving = {ino for (author, _), change in self._changes.items() if author == session for ino in change.moving}
         moving.update(footprint.parents(kind, request.run) if kind == "run" else ())
-        places = [islice(ancestors.parents_of(self._txn, file), footprint.LEASED_NAMES_MAX) for _, file in victims]
-        return [victim for victim, parents in zip(victims, places, strict=True) if not moving.isdisjoint(parents)]
+        victim_parents = [islice(ancestors.parents_of(self._txn, file), footprint.LEASED_NAMES_MAX) for _, file in victims]
+        return [victim for victim, parents in zip(victims, victim_parents, strict=True) if not moving.isdisjoint(parents)]
 
     def _others_change(self, session: int, targets: list[_Target]) -> bool:
         return any(author != session for target in targets for author in set(self._authors.get(target, ())))
 
     def may_be_open(self, stream: Stream, ino: int) -> bool:
-        """Whether a leaseholder may have opened this inode: it exists for the session, or is still in the journal."""
+        """Whether a leaseholder may have opened this inode: it is visible to the session, or its create may be in
+        the journal.
+        """
         inode = footprint.find(self._txn, ino)
         if inode is None:
             return inode_creation.is_allocated(self._txn, stream.session, ino)
@@ -416,6 +490,7 @@ class Admission:
     def begin(self, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
         """Register a change without a lease that is about to be logged."""
         key = (stream.session, request.seq)
+        # A resent change may still be registered. Counting it twice would block leases on its inodes forever.
         if kind not in footprint.FIELDS or key in self._changes:
             return
         message = getattr(request, kind)
@@ -456,10 +531,11 @@ class Admission:
             self._count(change, -1)
 
     def is_changing(self, ino: int, parent: int = 0) -> bool:
-        """Whether a change in progress may affect an inode. `parent`: of a directory, which may be renamed or removed."""
+        """Whether a change in progress may affect an inode. For a directory, pass `parent` to detect its rename or removal."""
         return ino in self._named or parent in self._moving or ino in self.removals
 
     def _count(self, change: _Change, by: int) -> None:
+        """Add a change in progress to the counters (`by` is 1), or remove it (-1)."""
         for ino in change.named:
             adjust(self._named, ino, by)
         for ino in change.moving:
@@ -468,10 +544,12 @@ class Admission:
             adjust(self._assigned, ino, by)
         if change.charge is not _FREE:
             self._table.headroom.count_change(change.charge.scope, change.charge.cost_bytes, by, change.charge.changes)
+            # A lease that is granted while a directory moves under other quotas would keep headroom in the old accounts.
             self._table.bar(change.volume, by * change.charge.rescopes)
 
 
 def _tops(stream: Stream) -> tuple[int, ...]:
+    """Return the root of the stream's granted subtree as a tuple, which is empty if the stream is unrestricted."""
     return () if stream.guard is None else (stream.guard.subtree.top,)
 
 

@@ -1,8 +1,8 @@
-"""Keeps others from changing what an absent leaseholder may have changed (invariant L10, decision 0093).
+"""Keeps other mounts from changing what an unresponsive leaseholder may have changed (invariant L10, decision 0093).
 
 Each claim in the state (core/lock/claims.py) is one of three kinds:
 
-    leased      its lease is in the table, and requests recall that
+    leased      its lease is in the table, and conflicting requests recall it
     unsettled   its lease was revoked, or is from an earlier leader. Changes wait for the session's journal, or for its end
     unneeded    its lease was returned, or never sent. The leader deletes it soon
 """
@@ -22,7 +22,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.lease.region import Region
 
-_REMOVED_MAX: Final = 1024  # by one operation
+_REMOVED_MAX: Final = 1024  # claims deleted per operation
 
 
 class Blocked(MetaserverError):
@@ -34,7 +34,7 @@ class Blocked(MetaserverError):
 
 @dataclass(slots=True)
 class _Claimant:
-    """A session with unsettled claims. `blocks_since_s`: when they first kept a change from going on."""
+    """A session with unsettled claims. `blocks_since_s` is the time at which they first blocked a change."""
 
     volume: int
     directories: set[int] = field(default_factory=set)
@@ -49,7 +49,8 @@ class Claims:
         self._txn = txn
         self._clock = clock
         self._claimants: dict[int, _Claimant] = {}  # by session
-        # By volume and directory. A new leader cannot tell which claims were unneeded, so there may be several.
+        # The sessions with unsettled claims, by volume and directory. A directory may have several, because a new leader cannot
+        # distinguish unneeded claims from needed ones.
         self._sessions: dict[int, dict[int, set[int]]] = {}
         self._unneeded: dict[int, set[int]] = {}  # directories by session
 
@@ -58,12 +59,13 @@ class Claims:
     def unsettle(self, session: int, volume: int, directories: Iterable[int]) -> None:
         """Block changes in these directories until `settle`."""
         for directory in directories:
+            # Cancel any scheduled deletion. The claim must stay in the state, or the next leader would not block changes.
             self.keep(session, directory)
             self._claimants.setdefault(session, _Claimant(volume)).directories.add(directory)
             self._sessions.setdefault(volume, {}).setdefault(directory, set()).add(session)
 
     def settle(self, session: int) -> None:
-        """Let the waiting changes go on, because the session has written back or has ended."""
+        """Release a session's claims and resume the waiting changes. Call this when it has written back or has ended."""
         if (claimant := self._claimants.pop(session, None)) is None:
             return
         sessions = self._sessions[claimant.volume]
@@ -74,8 +76,9 @@ class Claims:
                 del sessions[directory]
         if not sessions:
             del self._sessions[claimant.volume]
-        for then in chain.from_iterable(claimant.waiting.values()):
-            then()
+        # Resume last. The waiters check the claims again, and must not find this session among them.
+        for resume in chain.from_iterable(claimant.waiting.values()):
+            resume()
 
     def sessions(self) -> list[int]:
         return list(self._claimants)
@@ -87,52 +90,58 @@ class Claims:
     def any_in(self, volume: int) -> bool:
         return volume in self._sessions
 
-    def blocker(self, volume: int, directories: Iterable[int], asking: int = 0) -> int:
-        """A session other than `asking` that may have changed one of these directories, or moved one above them; 0 if there is
-        none. To move a directory, a mount needs leases on it and on its parent."""
+    def blocker(self, volume: int, directories: Iterable[int], requester: int = 0) -> int:
+        """Return a session other than `requester` whose unsettled claims block changes in these directories, or 0.
+
+        A session blocks a directory if it may have changed it, or may have moved one of its ancestors.
+        """
         if (sessions := self._sessions.get(volume)) is None:
             return 0
-        passed: set[int] = set()
+        visited: set[int] = set()
         for directory in directories:
             blockers = set(sessions.get(directory, ()))
-            with contextlib.suppress(CorruptState):  # it is gone, or the change will report the damage
+            with contextlib.suppress(CorruptState):  # the directory was removed, or the change will report the damage
                 for ino, account in quotas.above(self._txn, directory):
-                    if ino in passed:
+                    if ino in visited:
                         break
-                    passed.add(ino)
+                    visited.add(ino)
                     if ino in sessions:
+                        # Moving a directory takes leases on both it and its parent. A claim on an ancestor alone does not
+                        # block, or one claim on the root would stop the whole volume.
                         blockers |= sessions[ino].intersection(sessions.get(account.parent, ()))
-            if blockers := blockers - {asking}:
+            if blockers := blockers - {requester}:
                 return min(blockers)
         return 0
 
     def require_settled(self, volume: int, directories: Iterable[int], tree: int = 0) -> None:
-        """Raise Blocked if a claim blocks an admin call that changes these directories, and all of `tree`."""
+        """Raise Blocked if a claim blocks an admin call that changes these directories or anything below `tree`."""
         blocker = self.blocker(volume, directories)
         if tree and not blocker:
             sessions = self._sessions.get(volume, {})
-            blocker = next((min(sessions[ino]) for ino in filter(Region(self._txn, (tree,)).contains, sessions)), 0)
+            claimed_in_tree = filter(Region(self._txn, (tree,)).contains, sessions)
+            blocker = next((min(sessions[ino]) for ino in claimed_in_tree), 0)
         if blocker:
             self.note_blocking(blocker)
             raise Blocked(blocker)
 
     def note_blocking(self, blocker: int) -> None:
+        """Record when a session first blocked a change. A session that blocks for too long is evicted (leader/leasing.py)."""
         if (claimant := self._claimants[blocker]).blocks_since_s is None:
             claimant.blocks_since_s = self._clock()
 
     def blocking_s(self, session: int) -> float:
-        """For how long a session has blocked changes."""
+        """Return how long a session has been blocking changes, in seconds."""
         claimant = self._claimants.get(session)
         return 0.0 if claimant is None or claimant.blocks_since_s is None else self._clock() - claimant.blocks_since_s
 
-    def wait(self, blocker: int, waiter: object, then: Callable[[], None]) -> None:
-        """Call `then` when a session's claims are settled, or when `waiter` leaves."""
-        self._claimants[blocker].waiting.setdefault(waiter, []).append(then)
+    def wait(self, blocker: int, waiter: object, resume: Callable[[], None]) -> None:
+        """Call `resume` when a session's claims are settled, or when `waiter` leaves."""
+        self._claimants[blocker].waiting.setdefault(waiter, []).append(resume)
 
     def leave(self, waiter: object) -> None:
         """End the waits of a stream or a call that has ended. Otherwise its requests would stay in memory for minutes."""
-        for then in [then for claimant in self._claimants.values() for then in claimant.waiting.pop(waiter, ())]:
-            then()
+        for resume in [resume for claimant in self._claimants.values() for resume in claimant.waiting.pop(waiter, ())]:
+            resume()
 
     # --- unneeded claims ---
 
@@ -147,9 +156,13 @@ class Claims:
             self._unneeded[session].discard(directory)
 
     def take_removals(self) -> Iterator[SetClaims]:
-        """Yield the operations that delete the unneeded claims. Submit them at once, before any that adds one again."""
+        """Yield the operations that delete the unneeded claims.
+
+        Submit them before yielding to the event loop. Otherwise a deletion could be logged after the claim of a new lease on
+        the same directory, and remove that claim.
+        """
         unneeded, self._unneeded = self._unneeded, {}
         for session, directories in unneeded.items():
             ordered = sorted(directories)
-            for at in range(0, len(ordered), _REMOVED_MAX):
-                yield SetClaims(session, (), tuple(ordered[at : at + _REMOVED_MAX]))
+            for start in range(0, len(ordered), _REMOVED_MAX):
+                yield SetClaims(session, (), tuple(ordered[start : start + _REMOVED_MAX]))

@@ -1,9 +1,9 @@
 """Stops a restricted client from using quota that is reserved for the write-back changes of other mounts.
 
 A change from a journal never waits for headroom, so headroom.py trusts each leaseholder to stay within its window. This module
-checks that. A refusal fences the session, so the rules count only the bytes that a request itself states. The state lags behind
-the journal, and an estimate from it could exceed that of an honest mount. Only a chown needs such an estimate. So under
-quotas of users and groups, a mount first gets EAGAIN, and sends its changes again one by one.
+enforces the window. A refusal fences the session, so it must never hit an honest mount. The rules therefore count only the
+bytes that a request itself declares: the state lags behind the journal, so an estimate from the state could be too high. Only a
+chown needs such an estimate. So under user and group quotas, a mount first gets EAGAIN, and resends its changes one by one.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from keelfs.metaserver.lease.table import EVERYTHING, LeaseTable
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2
 
-#: A volume that holds more has no leases. Beyond twice as much, it grows by at most STEP_BYTES a change. So its leaseholders
-#: are gone long before it reaches BYTES_MAX.
+#: A volume that uses more than this gets no leases. Above twice this size, each change may add at most STEP_BYTES. So all
+#: leases are returned long before the volume reaches BYTES_MAX.
 VAST_BYTES: Final = BYTES_MAX // 4
 STEP_BYTES: Final = 1 << 40
 
@@ -52,8 +52,12 @@ for _kind in changes_that(Does.RESIZE | Does.ADD_SLICES) - _STATED_BYTES.keys():
 
 @dataclass(slots=True)
 class _Window:
-    """A journal's use of its window. `pending`: each unanswered request's cost and footprint.count, by seq. `spent_bytes`:
-    answered when the session had to stop already. `owners`: the users' and groups' accounts in unanswered changes."""
+    """How much of its window a journal has used.
+
+    - `pending`: the cost in bytes and the footprint.count of each unanswered request, by seq.
+    - `spent_bytes`: the cost of changes that were answered after the session's leases were recalled or lost.
+    - `owners`: the user and group accounts that the unanswered changes charge.
+    """
 
     pending: dict[int, tuple[int, int]] = field(default_factory=dict)
     pending_bytes: int = 0
@@ -63,7 +67,7 @@ class _Window:
 
 
 class GrowthLimits:
-    """Limits the growth of changes during one leadership. `unlimited`, `owners_unlimited`: see Admission."""
+    """Limits how much space changes may add, during one leadership. See Admission for `unlimited` and `owners_unlimited`."""
 
     def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int], owners_unlimited: Container[int]) -> None:
         self._txn = txn
@@ -83,6 +87,7 @@ class GrowthLimits:
 
     def begin(self, session: LiveSession, subtree: Subtree, request: meta_pb2.Request, kind: str) -> None:
         """Check and reserve the growth of a change before it is logged. Raises FsError; call `end` if it is logged."""
+        # Changes with `at_ns` never wait for headroom. Without this check, any client could set it to skip that wait.
         if request.at_ns and not (session.has_leased and kind in footprint.JOURNALED):
             raise FsError(errno.EINVAL, f"{kind} claims to come from a journal, but no lease can have covered it")
         message, is_limited = getattr(request, kind), session.volume not in self._unlimited
@@ -109,6 +114,8 @@ class GrowthLimits:
             cost, changes = window.pending.pop(seq, (0, 0))
             window.pending_bytes -= cost
             window.pending_changes -= changes
+            # Normally an answer frees its part of the window. After a recall it must not, or a mount that ignores the recall
+            # could keep writing without limit.
             if answered and not self._table.may_go_on(session):
                 window.spent_bytes += cost
 
@@ -126,9 +133,13 @@ class GrowthLimits:
         return used
 
     def _take_window(self, session: int, subtree: Subtree, seq: int, size: int, changes: int, owners: Scope) -> None:
-        """Charge a change to its journal's window. A late journal may predate the limit, so a journal may exceed its window
-        where there is headroom. A recalled one may predate the first quota of a user or group, and have reserved none."""
+        """Charge a change to its journal's window. Raises FsError if it needs headroom that is kept for others.
+
+        A journal may exceed its window as long as there is headroom, because a late journal may predate the limit. A recalled
+        journal may charge owners that it has not reserved, because it may predate the first user or group quota.
+        """
         window, table = self._windows[session], self._table
+        # Do not charge a resent change twice, or an honest mount could exceed its window.
         if seq in window.pending or machine.find_result(self._txn, session, seq) is not None:
             return
         is_reserved = table.headroom.reserved(session) >= set(owners)
@@ -140,19 +151,30 @@ class GrowthLimits:
             raise FsError(errno.EDQUOT, "the journal charges too many users and groups")
         window.owners.update(owners)
         cost = size + changes * footprint.CHANGE_BYTES
-        pending, pending_changes = window.pending_bytes + cost, window.pending_changes + changes
-        exceeds = pending + window.spent_bytes > footprint.WINDOW_BYTES
-        if exceeds or not (is_reserved and table.count(session)):  # otherwise its headroom is kept
+        pending_bytes = window.pending_bytes + cost
+        pending_changes = window.pending_changes + changes
+        exceeds = pending_bytes + window.spent_bytes > footprint.WINDOW_BYTES
+        # Headroom is kept only for a current leaseholder that stays within its window and its reserved owners. In every other
+        # case, the change may use headroom that other leaseholders rely on.
+        if exceeds or not (is_reserved and table.count(session)):
             scope = (*table.headroom.scope(subtree.volume, (subtree.top,)), *window.owners)
-            others = table.headroom.displaced(scope, pending, pending_changes) - {session}
-            # The core does not count snapshots against a journal, so only the window bounds what it adds beside them.
-            if exceeds and (others or table.headroom.is_taken_by_snapshots(scope, pending, pending_changes)):
-                number = errno.EAGAIN if window.owners and window.pending else errno.ENOSPC
-                raise FsError(number, "the journal exceeds its window, and other mounts or snapshots need the headroom")
+            others = table.headroom.displaced(scope, pending_bytes, pending_changes) - {session}
+            # The core ignores the space of snapshots when it checks a journal's change against a quota. So only the window
+            # keeps a journal from using that space a second time.
+            if exceeds and (others or table.headroom.is_taken_by_snapshots(scope, pending_bytes, pending_changes)):
+                # The cost of a chown may be overestimated while other changes are pending, so let the mount retry first.
+                code = errno.EAGAIN if window.owners and window.pending else errno.ENOSPC
+                raise FsError(code, "the journal exceeds its window, and other mounts or snapshots need the headroom")
+            # The change cannot wait, so recall the displaced leaseholders in the background.
             table.wait([(other, EVERYTHING) for other in others])
-        window.pending[seq], window.pending_bytes, window.pending_changes = (cost, changes), pending, pending_changes
+        window.pending[seq] = cost, changes
+        window.pending_bytes = pending_bytes
+        window.pending_changes = pending_changes
 
     def _take_step(self, session: LiveSession, seq: int, size: int) -> None:
+        """Reserve space for a change that adds more than STEP_BYTES. Raises ENOSPC if the volume would exceed 2 *
+        VAST_BYTES.
+        """
         if (session.id, seq) in self._steps:
             return
         if self._used_bytes(session.volume) + self._steps_bytes[session.volume] + size > 2 * VAST_BYTES:
@@ -161,15 +183,20 @@ class GrowthLimits:
         self._steps_bytes[session.volume] += size
 
     def _require_quota(self, subtree: Subtree, kind: str, message: Any, size: int) -> None:
-        """Bound a removed file by the quota of the grant's directory before it takes headroom from leases. `size` may be all
-        overwrites, hence the factor 2. An allocation is checked for every file, because its removal may be on the way."""
+        """Raise EDQUOT if a removed file would outgrow the quota of the grant's directory, and so take headroom from leases.
+
+        The check allows twice the quota, because all `size` bytes may be overwrites. A fallocate is checked for every file,
+        because the file's removal may already be in flight.
+        """
         txn = self._txn
         inode = footprint.find(txn, footprint.inodes(kind, message)[-1])
         is_removed = inode is not None and not subtree.contains(inode) and reads.is_removed(txn, inode)
         if not (is_removed or kind == "fallocate") or txn.get(keys.tree(subtree.top)) is None:
             return
-        held = bytes_of(inode) if inode is not None else 0
+        file_bytes = bytes_of(inode) if inode is not None else 0
         for _, account in quotas.above(txn, subtree.top):
             limit = account.limits.bytes if account.limits is not None else 0
-            if limit and ((is_removed and held + size > 2 * limit) or (kind == "fallocate" and size > max(limit, held))):
+            if limit and (
+                (is_removed and file_bytes + size > 2 * limit) or (kind == "fallocate" and size > max(limit, file_bytes))
+            ):
                 raise FsError(errno.EDQUOT, f"the file would exceed the quota of the grant's directory, {limit} bytes")

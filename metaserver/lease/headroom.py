@@ -1,4 +1,4 @@
-"""Keeps headroom below quotas for the changes that leaseholders have answered and the state does not have yet.
+"""Keeps headroom below quotas for changes that leaseholders have reported as successful, but not yet written back.
 
 A leaseholder's unanswered changes fit into its window (footprint.py), and each answer frees a part of the window again.
 Invariant L3:
@@ -6,13 +6,13 @@ Invariant L3:
     an account's headroom >= one window for each leaseholder below it + the cost of other changes in progress
 
 The leader checks this before it grants a lease, before it accepts another change, and before it answers a leaseholder. If the
-headroom is too small, the leaseholders return their leases. So close to a limit the service decides every change, and quotas
-stay exact. Soft limits count like hard ones. What snapshots keep can grow by any amount at once. It ends leases here, but
-refuses no change from a journal within its window (core/space/budgets.py, growth.py).
+headroom is too small, it recalls the leases. Near a limit, the service therefore decides every change, and quotas stay exact.
+Soft limits count like hard ones. The space that snapshots retain can grow by any amount at once. Such growth causes recalls,
+but never the refusal of a journal's change that is within its window (core/space/budgets.py, growth.py).
 
-A lease tells which directories a mount charges, but not which users and groups. So the mount reserves each owner before it
-first charges it, and is a leaseholder of that account until its last lease ends. It is also one of `any_owner`, which stands in
-for the accounts of a change whose owners are not known yet.
+A lease determines which directories a mount charges, but not which users and groups. So the mount reserves each owner before it
+first charges that owner, and counts as a leaseholder of the owner's account until its last lease ends. It also counts as a
+leaseholder of `any_owner`, which stands in for the accounts of a change whose owners are not known yet.
 """
 
 from __future__ import annotations
@@ -38,35 +38,40 @@ OWNERS_MAX: Final = 256
 
 
 def owner_scope(volume: int, owners: Iterable[int]) -> Scope:
-    """The accounts of users and groups (footprint.owners), with or without limits."""
-    return tuple({keys.owner(volume, keys.USER if one < GROUP else keys.GROUP, one % GROUP): None for one in owners})
+    """Return the account keys of these users and groups (see footprint.owners), whether or not they have limits."""
+    return tuple({keys.owner(volume, keys.USER if owner < GROUP else keys.GROUP, owner % GROUP): None for owner in owners})
 
 
 def any_owner(volume: int) -> bytes:
-    """An account that has headroom for everything but a change of BYTES_MAX."""
+    """Return the key of the pseudo-account that stands for all owners in a volume.
+
+    Only a change that costs BYTES_MAX exhausts it. Such a change thus recalls every mount that has reserved an owner.
+    """
     return keys.owners(volume)
 
 
 class HeadroomKeeper:
-    """The accounts that have leaseholders, or changes in progress."""
+    """Tracks the leaseholders and the changes in progress of each account, and checks invariant L3."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
         self._leaseholders: dict[bytes, Counter[int]] = {}  # account -> leases by session
         self._accounts: dict[int, Counter[bytes]] = {}  # session -> leases by account
         self._owners: dict[int, set[bytes]] = {}  # session -> the accounts that it has reserved
-        self._bytes: Counter[bytes] = Counter()  # of changes in progress
+        self._bytes: Counter[bytes] = Counter()  # account -> cost of the changes in progress
         self._changes: Counter[bytes] = Counter()
 
     def scope(self, volume: int, directories: Iterable[int]) -> Scope:
-        """The limited accounts of these directories, those above them, and the volume. Ignores removed directories,
-        and those that one walk does not reach: no single change charges them."""
+        """Return the accounts with limits among these directories, their ancestors and the volume.
+
+        Ignores removed directories and those beyond the reach of one walk up the tree, because no single change charges them.
+        """
         txn = self._txn
-        living = (ino for ino in directories if txn.get(keys.tree(ino)) is not None)
-        found = [keys.tree(number) for number, _ in quotas.limits_above(txn, living)]
+        existing = (ino for ino in directories if txn.get(keys.tree(ino)) is not None)
+        accounts = [keys.tree(number) for number, _ in quotas.limits_above(txn, existing)]
         if txn.get(keys.ledger(volume)) is not None and quotas.headroom_of_volume(txn, volume) != (None, None):
-            found.append(keys.ledger(volume))
-        return tuple(found)
+            accounts.append(keys.ledger(volume))
+        return tuple(accounts)
 
     def count_lease(self, session: int, scope: Scope, by: int) -> None:
         """Count a lease that begins (`by` is 1) or ends (-1) in these accounts."""
@@ -83,12 +88,14 @@ class HeadroomKeeper:
         return self._owners.get(session, frozenset())
 
     def reserve(self, session: int, volume: int, owners: Iterable[int]) -> bool:
-        """Keep a window for a leaseholder in the accounts of all these owners, if they have the headroom."""
-        new = tuple({any_owner(volume), *owner_scope(volume, owners)} - self.reserved(session))
-        if not self.admits_lease(new):
+        """Reserve a window for a leaseholder in each owner's account. Returns False, reserving nothing, if any
+        lacks headroom.
+        """
+        new_accounts = tuple({any_owner(volume), *owner_scope(volume, owners)} - self.reserved(session))
+        if not self.admits_lease(new_accounts):
             return False
-        self._owners.setdefault(session, set()).update(new)
-        self.count_lease(session, new, 1)
+        self._owners.setdefault(session, set()).update(new_accounts)
+        self.count_lease(session, new_accounts, 1)
         return True
 
     def release(self, session: int) -> None:
@@ -113,7 +120,7 @@ class HeadroomKeeper:
 
     def is_taken_by_snapshots(self, scope: Iterable[bytes], cost_bytes: int, changes: int) -> bool:
         """Whether a directory that pays for snapshots lacks the headroom for a change of this cost."""
-        paying = [one for one in scope if budgets.of_account(self._txn, one).saved != budgets.NOTHING]
+        paying = [account for account in scope if budgets.of_account(self._txn, account).saved != budgets.NOTHING]
         return not all(self._fits(account, cost_bytes, changes) for account in paying)
 
     def displaced_by(self, leaseholder: int) -> set[int]:
@@ -121,34 +128,39 @@ class HeadroomKeeper:
         try:
             return self.displaced(self._accounts.get(leaseholder, ()), 0)
         except CorruptState:
+            # The headroom of a damaged account is unknown, so the leaseholder must stop changing things locally.
             return {leaseholder}
 
     def _fits(self, account: bytes, more_bytes: int, more_changes: int) -> bool:
+        """Whether an account has room for its leaseholders' windows, its changes in progress, and this much more (L3)."""
         leaseholders = len(self._leaseholders.get(account, ()))
         size = leaseholders * WINDOW_BYTES + self._bytes[account] + more_bytes
         inodes = (leaseholders * WINDOW_CHANGES + self._changes[account] + more_changes) * CHANGE_INODES
         if account.startswith(keys.OWNER):
             return self._fits_owner(account, size, inodes)
         if self._txn.get(account) is None:
-            return True  # removed, with its limits
+            return True  # the account was removed, and its limits with it
         if account.startswith(keys.LEDGER):
             used, settings = quotas.in_use(self._txn, keys.short_at(account, 1))
             return _within(used[0] + size, settings.capacity_bytes) and _within(used[1] + inodes, settings.inodes_max)
         ino = keys.number_at(account)
-        held = quotas.with_orphans(self._txn, ino, quotas.of_directory(self._txn, ino))
-        return _allow(held.limits, held.bytes + size, held.files + held.dirs + inodes)
+        usage = quotas.with_orphans(self._txn, ino, quotas.of_directory(self._txn, ino))
+        return _allow(usage.limits, usage.bytes + size, usage.files + usage.dirs + inodes)
 
     def _fits_owner(self, account: bytes, size: int, inodes: int) -> bool:
         volume, kind = keys.short_at(account, 1), account[5:6]
-        if not kind:
+        if not kind:  # the `any_owner` pseudo-account
             return size < BYTES_MAX
-        held = quotas.of_owner(self._txn, volume, kind, keys.short_at(account, 6))
-        gets_defaults = held.limits is None or held.inherited  # as soon as it holds nothing
+        usage = quotas.of_owner(self._txn, volume, kind, keys.short_at(account, 6))
+        # An account without limits of its own gets the current defaults as soon as it becomes empty, which a journal can cause.
+        # So the windows must fit the defaults too.
+        gets_defaults = usage.limits is None or usage.inherited
         if gets_defaults and not _allow(quotas.of_owner(self._txn, volume, kind, DEFAULT_ID).limits, size, inodes):
             return False
-        # A file that is open or large when the trash deletes it is charged to its owners again, and nothing checks that.
-        kept = budgets.of_account(self._txn, account).kept
-        return _allow(held.limits, held.bytes + kept.bytes + size, held.files + held.dirs + kept.inodes + inodes)
+        # Count the owner's trash too. A file that is open or large when the trash deletes it is charged to its owners again,
+        # without a quota check.
+        trashed = budgets.of_account(self._txn, account).kept
+        return _allow(usage.limits, usage.bytes + trashed.bytes + size, usage.files + usage.dirs + trashed.inodes + inodes)
 
 
 def _allow(limits: Limits | None, size: int, inodes: int) -> bool:

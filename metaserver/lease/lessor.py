@@ -1,11 +1,11 @@
 """Grants exclusive leases: with a new directory, or on request for an existing one.
 
-No other mount has seen a new directory. For an existing one, the leader first enters the lease in the table, then has the other
-mounts drop the directory from their caches, logs the claim, and only then tells the leaseholder. If another mount uses the
-directory in between, the lease is dropped and the request refused.
+A new directory can be leased at once, because no other mount has seen it. For an existing one, the leader first enters the
+lease in the table, then has the other mounts drop the directory from their caches, logs the claim, and only then sends the
+lease. If another mount uses the directory in between, the lease is dropped and the request is refused.
 
-A lease in the trash allows only removals, so it needs no headroom. It gets no claim either, because no program locks by a name
-there. The service adds and evicts entries without a recall; the invalidation of such an entry ends the lease. A restore
+A lease in the trash allows only removals, so it needs no headroom. It gets no claim either, because no program creates lock
+files there. The service adds and evicts entries without a recall; the invalidation of such an entry ends the lease. A restore
 recalls the leases in its tree, and the core refuses removals that arrive after it (Unlink.in_trash).
 """
 
@@ -42,12 +42,12 @@ from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.raft.errors import ReplicationError
 
-#: A session with more directories must return them all. Mounts stay well below this.
+#: A session that holds more leases than this must return them all. Mounts stay well below it.
 HELD_MAX: Final = 40_000
 #: The most entries that come with one lease.
 ENTRIES_MAX: Final = 20_000
-#: Even the smallest lease may empty the cache of another mount, if refilling it takes at most this many requests.
-_WORTH_MIN: Final = 128
+#: A lease is refused if another mount would need too many requests to refill its cache. This many are always acceptable.
+_REFILL_REQUESTS_MIN: Final = 128
 #: Collecting records for one stream takes at most this share of the leader's time, averaged over CREDIT_S.
 SHARE: Final = 0.25
 CREDIT_S: Final = 1.0
@@ -57,8 +57,8 @@ _OWNERS_PER_REQUEST: Final = 4  # a chown names the most: the old and the new us
 _Collected = tuple[meta_pb2.Lease, list[Inode]]
 
 
-def _with_records(found: dict[bytes, bytes], *, is_partial: bool = False) -> meta_pb2.Lease:
-    return meta_pb2.Lease(format=codec.FORMAT_VERSION, keys=found, values=found.values(), partial=is_partial)
+def _with_records(records_by_key: dict[bytes, bytes], *, is_partial: bool = False) -> meta_pb2.Lease:
+    return meta_pb2.Lease(format=codec.FORMAT_VERSION, keys=records_by_key, values=records_by_key.values(), partial=is_partial)
 
 
 def _grant_allows(stream: Stream, inode: Inode) -> bool:
@@ -67,7 +67,10 @@ def _grant_allows(stream: Stream, inode: Inode) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Lessor:
-    """Grants exclusive leases. `may_grant`: whether a volume allows a session leases now. `clock`: monotonic seconds."""
+    """Grants exclusive leases.
+
+    `may_grant(volume, session)` returns whether the session may get leases now. `clock` returns monotonic seconds.
+    """
 
     txn: ReadTxn
     table: LeaseTable
@@ -90,7 +93,9 @@ class Lessor:
             self._grant(stream, request, directory)
 
     def _grant(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
-        """Grant a lease, or more entries of one (a load), when the other mounts have acknowledged."""
+        """Grant a new lease, or load more entries of an existing one. Answers after the other mounts have dropped
+        their copies.
+        """
         is_load = request.HasField("load_entries")
         lease = self.table.get(directory.ino) if is_load else self._offer(stream, directory)
         if lease is None or lease.session != stream.session or lease.is_sent != is_load:
@@ -100,12 +105,16 @@ class Lessor:
             message, files = self._load(stream, directory, request.load_entries, entries_max)
         else:
             message, files = self._collect(stream, directory, request.acquire_lease, entries_max)
+            # Enter the lease before waiting. From here on, another mount's request finds it and drops it
+            # (`LeaseTable.in_the_way`). Otherwise the collected records could become stale unnoticed.
             self.table.add(directory.ino, lease)
 
-        request_id = request.id  # the request itself may be large
+        request_id = request.id  # the callbacks must not keep the request alive, as it may be large
 
         def answer(is_refused: bool) -> None:
             stream.lane.release()
+            # Compare by identity. During the wait, this lease may have been dropped and another one granted on the same
+            # directory. A refused load keeps its lease, which the mount is already using.
             if is_refused and not is_load and self.table.get(directory.ino) is lease:
                 self.table.drop(stream.session, (directory.ino,))
             if not is_refused and self.table.get(directory.ino) is lease:
@@ -118,6 +127,8 @@ class Lessor:
             if is_used_elsewhere or is_load or lease.in_trash or self.table.get(directory.ino) is not lease:
                 answer(is_used_elsewhere)
             else:
+                # Log the claim before the mount learns of the lease. Otherwise a new leader would not know that the mount may
+                # have unsent changes here (invariant L10).
                 self.writes.submit(
                     Item(0, 0, 0, ops.SetClaims(stream.session, (directory.ino,), ())), None, claimed, stream.volume
                 )
@@ -126,7 +137,8 @@ class Lessor:
             answer(not isinstance(outcome, Result) or bool(outcome.errno))
 
         stream.lane.suspend()
-        self.interest.make_exclusive(stream.session, directory, files, max(entries_max, _WORTH_MIN), claim)
+        # Changes under the lease cause no invalidations, so the other mounts must drop their cached copies first (L1).
+        self.interest.make_exclusive(stream.session, directory, files, max(entries_max, _REFILL_REQUESTS_MIN), claim)
 
     def _rotate(self, stream: Stream, request_id: int, directory: Inode, action: int) -> None:
         """Change a session's place in a directory's queue, and answer when it has the quantum or has left. A directory with
@@ -149,7 +161,7 @@ class Lessor:
             answer()
 
     def _is_eligible(self, stream: Stream, directory: Inode) -> bool:
-        """Whether the stream may have a lease on the directory at all, whoever else uses it now."""
+        """Whether the stream may lease the directory in principle, regardless of other mounts."""
         if not stream.leases or stream.is_uncached or not directory.is_dir or not _grant_allows(stream, directory):
             return False
         return self.table.count(stream.session) < HELD_MAX and self.may_grant(stream.volume, stream.session)
@@ -160,33 +172,34 @@ class Lessor:
         if not 0 < len(owners) <= _OWNERS_PER_REQUEST or max(owners) >= 2 * footprint.GROUP:
             raise FsError(errno.EINVAL, f"a request reserves 1 to {_OWNERS_PER_REQUEST} users and groups, with ids of 32 bits")
         if len(table.headroom.reserved(session)) > OWNERS_MAX:
-            table.wait([(session, EVERYTHING)])  # it begins again with those that it still needs
+            table.wait([(session, EVERYTHING)])  # the mount then reserves only the owners that it still needs
         may_reserve = table.may_go_on(session) and table.is_available(session, stream.volume, 0)  # 0: any directory
         if not (may_reserve and table.headroom.reserve(session, stream.volume, owners)):
             raise FsError(errno.EAGAIN, "no headroom can be kept for the user or group now")
 
-    def _load(self, stream: Stream, directory: Inode, asked: meta_pb2.LoadEntries, entries_max: int) -> _Collected:
+    def _load(self, stream: Stream, directory: Inode, request: meta_pb2.LoadEntries, entries_max: int) -> _Collected:
         """Load more entries for a lease that the session has."""
-        found, files = records.load(self.txn, directory.ino, asked.name, entries_max, partial(self._is_free, stream))
-        message = _with_records(found)
-        if asked.HasField("list_after"):
-            names, last = records.names_after(self.txn, directory.ino, asked.list_after)
+        records_by_key, files = records.load(self.txn, directory.ino, request.name, entries_max, partial(self._is_free, stream))
+        message = _with_records(records_by_key)
+        if request.HasField("list_after"):
+            names, last = records.names_after(self.txn, directory.ino, request.list_after)
             message.MergeFrom(meta_pb2.Lease(names=names, list_after=last))
         return message, files
 
-    def _collect(self, stream: Stream, directory: Inode, asked: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
+    def _collect(self, stream: Stream, directory: Inode, request: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
         """Collect the records for a new lease, within the stream's share of the leader's time."""
         began_s = self.clock()
         if stream.collected_until_s > began_s:
             raise FsError(errno.EAGAIN, "the session asks for too many leases")
         try:
-            found, files = records.collect(self.txn, directory, entries_max, partial(self._is_free, stream))
-            return _with_records(found), files
+            records_by_key, files = records.collect(self.txn, directory, entries_max, partial(self._is_free, stream))
+            return _with_records(records_by_key), files
         except FsError:
-            if not asked.partial:
+            if not request.partial:
                 raise
             return _with_records(dict(records.of_inode(self.txn, directory)), is_partial=True), []
         finally:
+            # Charge failed attempts too. Otherwise a mount could keep the leader busy by asking for oversized directories.
             stream.collected_until_s = max(stream.collected_until_s, began_s - CREDIT_S) + (self.clock() - began_s) / SHARE
 
     def _is_free(self, stream: Stream, file: Inode) -> bool:
@@ -197,10 +210,11 @@ class Lessor:
         return not open_elsewhere and not self.admission.is_changing(file.ino)
 
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
-        """A lease on the directory, if the session may have one."""
+        """Return a new lease on the directory, not yet entered in the table, or None if the session may not have one now."""
         session, volume, table = stream.session, stream.volume, self.table
         if not self._is_eligible(stream, directory) or not table.is_available(session, volume, directory.ino):
             return None
+        # The mount's copy is taken from the applied state, so it would miss a change that is still in the log.
         if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
             return None
         above = [ino for ino, _ in islice(quotas.above(self.txn, directory.ino), footprint.LEASED_DEPTH_MAX + 2)]
@@ -212,62 +226,78 @@ class Lessor:
         return Lease(session, volume, scope) if table.headroom.admits_lease(scope) else None
 
     def _send(self, stream: Stream, response: meta_pb2.Response, ino: int, lease: Lease, message: meta_pb2.Lease) -> None:
+        """Put a lease into a response. From now on the mount may use it, so the leader must recall it instead of
+        dropping it.
+        """
         if not lease.is_sent and (session := self.sessions.get(stream.session)) is not None:
             self.admission.growth.note_lease(session)
         lease.is_sent = True
         message.ino, message.limits_owners = ino, self.admission.limits_owners(lease.volume)
-        message.limit = lease.scope[0] if lease.scope else keys.OWNER if message.limits_owners else b""
+        if lease.scope:
+            message.limit = lease.scope[0]
+        else:
+            message.limit = keys.OWNER if message.limits_owners else b""
         message.in_trash = lease.in_trash
         response.lease.CopyFrom(message)
         stream.account(message.ByteSize())
 
     # --- new directories ---
 
-    def add_to_answer(self, stream: Stream, made: Inode) -> None:
+    def add_to_answer(self, stream: Stream, directory: Inode) -> None:
         """Add the lease on a new directory to the stream's last response, which answers the MkDir."""
-        lease = self.table.get(made.ino)
+        lease = self.table.get(directory.ino)
         if lease is None or lease.is_sent or lease.session != stream.session:
             return
         try:
-            found, _ = records.collect(self.txn, reads.getattr(self.txn, made.ino), 0, lambda _: False)
+            records_by_key, _ = records.collect(self.txn, reads.getattr(self.txn, directory.ino), 0, lambda _: False)
         except (FsError, CorruptState):
-            self.table.drop(stream.session, (made.ino,))
+            self.table.drop(stream.session, (directory.ino,))
         else:
-            self._send(stream, stream.frame.responses[-1], made.ino, lease, _with_records(found))
+            self._send(stream, stream.frame.responses[-1], directory.ino, lease, _with_records(records_by_key))
 
     @property
     def handlers(self) -> Handlers:
         return {
-            ops.MkDir: self._on_made,
+            ops.MkDir: self._on_mkdir,
             ops.RmDir: self._on_removed,
             ops.Rename: self._on_renamed,
             ops.SetQuota: self._on_quota,
         }
 
     def _on_quota(self, item: Item, _: Result) -> None:
-        """Recall the leases after an owner's quota changes. If the admin call's caller gave up early, there may be new ones."""
+        """Recall all leases in the volume after a user or group quota has changed.
+
+        The admin call suspends leases itself, but new ones may have been granted if it was cancelled early.
+        """
         assert isinstance(item.op, ops.SetQuota)
         if item.op.kind != ops.QUOTA_DIRECTORY:
             self.table.wait(self.table.everything(item.op.volume))
 
-    def _on_made(self, item: Item, result: Result) -> None:
-        """Lease a new directory to its maker, before any other session can see it."""
+    def _on_mkdir(self, item: Item, result: Result) -> None:
+        """Lease a new directory to the session that created it, before any other session can see it."""
         assert isinstance(item.op, ops.MkDir)
-        made, session = result.inode, self.sessions.get(item.session)
-        if made is None or session is None or result.again:  # sent again: others may have seen the directory since
+        directory, session = result.inode, self.sessions.get(item.session)
+        # A resent mkdir gets no lease, because other mounts may have cached the directory since the first attempt.
+        if directory is None or session is None or result.again:
             return
         if item.at_ns:
-            above = self.table.get(made.parent)
-            if above is not None and above.session == item.session:
-                self.table.add(made.ino, Lease(item.session, made.volume, above.scope, is_sent=True))
-            elif made.parent in self.table.claims.of_session(item.session):
-                self.table.claims.unsettle(item.session, made.volume, (made.ino,))
-        elif item.op.claims and session.stream is not None and not item.is_step:  # a run's answer has no place for leases
+            parent_lease = self.table.get(directory.parent)
+            if parent_lease is not None and parent_lease.session == item.session:
+                # The mount created the directory locally and already uses it as leased, so the lease counts as sent.
+                self.table.add(directory.ino, Lease(item.session, directory.volume, parent_lease.scope, is_sent=True))
+            elif directory.parent in self.table.claims.of_session(item.session):
+                # The parent's lease is lost, but the rest of the journal may still change the new directory. Keep other mounts
+                # from changing it until then.
+                self.table.claims.unsettle(item.session, directory.volume, (directory.ino,))
+        # The response to a run cannot carry leases.
+        elif item.op.claims and session.stream is not None and not item.is_step:
             with contextlib.suppress(CorruptState):  # an observer must not fail
-                if (lease := self._offer(session.stream, made)) is not None:
-                    self.table.add(made.ino, lease)
-        if (item.at_ns or item.op.claims) and not self.table.holds(item.session, made.ino):
-            self.table.claims.release(item.session, made.ino)
+                if (lease := self._offer(session.stream, directory)) is not None:
+                    self.table.add(directory.ino, lease)
+        # The mkdir itself has written a claim. If no lease came of it, delete the claim, or it could block changes needlessly
+        # after a failover.
+        if (item.at_ns or item.op.claims) and not self.table.holds(item.session, directory.ino):
+            self.table.claims.release(item.session, directory.ino)
 
     def _on_removed(self, _: Item, result: Result) -> None:
         if result.inode is not None and not result.again:
@@ -279,12 +309,16 @@ class Lessor:
             self._removed.append(result.other.ino)
         if result.inode is not None and result.inode.is_dir and item.op.parent != item.op.parent2 and not item.at_ns:
             with contextlib.suppress(CorruptState):  # an observer must not fail
-                # Admission has recalled all except the author's own leases, and those granted since.
+                # Recall the remaining leases in a tree that was restored from the trash. Admission did not recall the renaming
+                # session's own leases, nor any that were granted while the rename was in the log.
                 self.table.wait(self.table.in_the_way(0, self.table.restored_with(result.inode.ino, item.op.parent)))
 
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
-        """End the leases of the directories that an entry has removed, and recall leaseholders that have run out of headroom.
-        The recall precedes the answers, which would renew the leaseholder's window."""
+        """End the leases on directories that an entry has removed, and recall leaseholders that have run out of headroom.
+
+        This must run before the entry's answers are sent. Each answer frees a part of the leaseholder's window, which it would
+        otherwise fill with changes for which there is no headroom (invariant L3).
+        """
         table = self.table
         while self._removed:
             ino = self._removed.pop()

@@ -1,6 +1,7 @@
-"""Notices changes and opens of the inodes that policies are about to remove, so that the last check needs no walk.
+"""Tracks changes and opens of inodes that a policy is about to remove, so that its final check need not walk them again.
 
-These inodes get no new leases. A proposal cannot be withdrawn, so from then on their opens wait for its outcome.
+These inodes get no new leases. A proposed removal cannot be withdrawn, so opens that arrive after the proposal wait for its
+outcome.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from keelfs.core.entry import Entry, NoteReads
 
 @dataclass(slots=True, eq=False)
 class PendingRemoval:
-    """One batch of a pass. Add an inode to `inodes` in the same step that reads it."""
+    """One batch of removals in a policy's pass.
+
+    Add an inode to `inodes` in the same step of the event loop that reads it, or a change in between would be missed.
+    """
 
     inodes: set[int] = field(default_factory=set)
     changed: set[int] = field(default_factory=set)  # includes recorded reads
@@ -25,7 +29,7 @@ class PendingRemoval:
 
 
 class PendingRemovals:
-    """`active` has at most one removal for each running pass."""
+    """The removals that are being prepared or logged. `active` has at most one for each running pass."""
 
     def __init__(self) -> None:
         self.active: list[PendingRemoval] = []
@@ -35,6 +39,7 @@ class PendingRemovals:
 
     @contextlib.contextmanager
     def begin(self) -> Iterator[PendingRemoval]:
+        """Track a new batch within this context, and resume its deferred opens on exit."""
         self.active.append(removal := PendingRemoval())
         try:
             yield removal
@@ -58,7 +63,7 @@ class PendingRemovals:
                 removal.opened.add(ino)
 
     def defers_open(self, ino: int, resume: Callable[[], None]) -> bool:
-        """Whether an open has to wait. Then `resume` is called later."""
+        """Defer an open if its file's removal has been proposed. If so, return True and call `resume` after the outcome."""
         for removal in self.active:
             if removal.is_proposed and ino in removal.inodes:
                 removal.waiting_opens.append(resume)

@@ -1,7 +1,7 @@
 """The records of the state that go to a mount with a lease: the directory, its entries, and the files that the lease covers.
 
-Subdirectories have leases of their own. A file with several names stays with the service, because another directory may lead to
-it. The contents of inline slices stay, too: the mount reads them when it needs them.
+Subdirectories have leases of their own. A file with several names is not covered, because other directories refer to
+it. The contents of inline slices are not sent either: the mount reads them on demand.
 
 A partial lease begins with the directory alone. The mount then loads the entries that it needs, in small steps.
 """
@@ -22,7 +22,7 @@ from keelfs.core.tree.directory import find
 from keelfs.core.txn import ReadTxn
 
 BYTES_MAX: Final = 4 << 20
-#: A load ends after so many records, or bytes of them. It lists NAMES_MAX names, which costs about as much as one change.
+#: The limits on one load: records, their bytes, and listed names. Listing NAMES_MAX names costs about as much as one change.
 LOAD_RECORDS_MAX: Final = 1024
 LOAD_BYTES_MAX: Final = 256 << 10
 NAMES_MAX: Final = 512
@@ -33,15 +33,18 @@ _FILE_BYTES_MAX: Final = 16 * CHUNK_BYTES
 def collect(
     txn: ReadTxn, directory: Inode, entries_max: int, is_free: Callable[[Inode], bool]
 ) -> tuple[dict[bytes, bytes], list[Inode]]:
-    """The records by key, and the files among them. `is_free`: whether the lease may cover a file. Raises FsError(EAGAIN) if
-    the directory has more than `entries_max` entries or more than BYTES_MAX of records."""
+    """Return the records for a lease on the whole directory, by key, and the files that the lease covers.
+
+    `is_free` decides whether the lease may cover a file. Raises FsError(EAGAIN) if the directory has more than `entries_max`
+    entries or more than BYTES_MAX of records.
+    """
     entries_max = min(entries_max, footprint.WHOLE_ENTRIES_MAX)
     listing = list(islice(txn.scan(keys.listings(directory.ino)), entries_max + 1))
     if len(listing) > entries_max:
         raise FsError(errno.EAGAIN, f"the directory has more than {entries_max} entries")
-    named = [codec.decode_listing(value) for _, value in listing]
-    loaded = [load_known(txn, ino) for ino, kind, _ in named if kind != DIRECTORY_TYPE]
-    files = [one for one in loaded if _is_leasable(one) and is_free(one)]
+    entries = [codec.decode_listing(value) for _, value in listing]
+    candidates = [load_known(txn, ino) for ino, kind, _ in entries if kind != DIRECTORY_TYPE]
+    files = [file for file in candidates if _is_leasable(file) and is_free(file)]
     records, size = dict(listing), sum([len(value) for _, value in listing])
     for inode in (directory, *files):
         for key, value in of_inode(txn, inode):
@@ -55,7 +58,10 @@ def collect(
 def load(
     txn: ReadTxn, ino: int, name: bytes, following: int, is_free: Callable[[Inode], bool]
 ) -> tuple[dict[bytes, bytes], list[Inode]]:
-    """Like `collect`, for one entry of a directory and up to `following` after it. Nothing if the name does not exist."""
+    """Return the records and covered files for the entry `name` and up to `following` entries after it.
+
+    Both are empty if the name does not exist.
+    """
     records: dict[bytes, bytes] = {}
     files: list[Inode] = []
     entry, size = find(txn, ino, name[: NAME_MAX + 1]), 0
@@ -64,12 +70,12 @@ def load(
     for key, value in islice(txn.scan(keys.listings(ino), keys.listing(ino, entry.cookie - 1)), 1 + following):
         number, kind, _ = codec.decode_listing(value)
         file = None if kind == DIRECTORY_TYPE else load_known(txn, number)
-        found = [(key, value)]
+        entry_records = [(key, value)]
         if file is not None and _is_leasable(file) and is_free(file):
             files.append(file)
-            found += of_inode(txn, file)
-        records.update(found)
-        size += sum([len(value) for _, value in found])
+            entry_records += of_inode(txn, file)
+        records.update(entry_records)
+        size += sum([len(value) for _, value in entry_records])
         if len(records) >= LOAD_RECORDS_MAX or size >= LOAD_BYTES_MAX:
             break
     return records, files
@@ -88,16 +94,17 @@ def _is_leasable(file: Inode) -> bool:
 
 def of_inode(txn: ReadTxn, inode: Inode) -> Iterator[tuple[bytes, bytes]]:
     """The records of one inode, without a directory's entries."""
-    wanted = [keys.inode(inode.ino)]
-    if inode.allocated and not inode.flags & TRASHED:  # a leaseholder can only remove such a file
+    record_keys = [keys.inode(inode.ino)]
+    # A file in the trash needs no extents, because a leaseholder can only remove it.
+    if inode.allocated and not inode.flags & TRASHED:
         yield from txn.scan(keys.chunks(inode.ino))
     if inode.xattr_list:
         yield from txn.scan(keys.xattrs(inode.ino))
-        wanted += [keys.acl(number) for number in (inode.acl, inode.default_acl) if number]
+        record_keys += [keys.acl(number) for number in (inode.acl, inode.default_acl) if number]
     if inode.is_symlink:
-        wanted.append(keys.symlink(inode.ino))
-    if not inode.parent:  # the root's listing hides the trash
-        wanted.append(keys.trash(inode.volume))
-    for key in wanted:
+        record_keys.append(keys.symlink(inode.ino))
+    if not inode.parent:  # the mount needs this record to hide the trash from the root's listing
+        record_keys.append(keys.trash(inode.volume))
+    for key in record_keys:
         if (value := txn.get(key)) is not None:
             yield key, value

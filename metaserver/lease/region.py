@@ -1,4 +1,4 @@
-"""The part of a volume that a tenant's request concerns. Leaseholders elsewhere are neither asked nor awaited."""
+"""The part of a volume that a tenant's request concerns. The request recalls no leases outside it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from keelfs.core.txn import ReadTxn
 
 
 class Region:
-    """The directories `tops` and all below them, regardless of permissions. Valid for one state only."""
+    """The trees below the directories `tops`, regardless of permissions. Caches results, so discard it when the
+    state changes.
+    """
 
     def __init__(self, txn: ReadTxn, tops: Collection[int]) -> None:
         self._txn = txn
@@ -18,17 +20,19 @@ class Region:
         self._inside = dict.fromkeys(tops, True)
 
     def contains(self, directory: int) -> bool:
-        """Whether a directory is in the region. True also if it is gone or damaged: a needless recall loses nothing."""
-        passed, inside = [], False
+        """Whether a directory is in the region. Also True if it is removed or damaged, because a needless recall is
+        harmless.
+        """
+        visited, inside = [], False
         try:
             for ino, account in quotas.above(self._txn, directory):
-                passed.append(ino)
-                if (known := self._inside.get(ino, self._inside.get(account.parent))) is not None:
-                    inside = known
+                visited.append(ino)
+                if (cached := self._inside.get(ino, self._inside.get(account.parent))) is not None:
+                    inside = cached
                     break
         except CorruptState:
             return True
-        self._inside.update(dict.fromkeys(passed, inside))
+        self._inside.update(dict.fromkeys(visited, inside))
         return inside
 
     def overlaps(self, top: int) -> bool:

@@ -1,10 +1,10 @@
 """The queues of mounts that pass the lease on one directory among them (docs/concepts/leases.md, "Rotation").
 
-The first session of a queue has the *quantum*. The leader holds back what the others ask of the directory, so that they do not
-recall the lease. That is all: the lease is granted and recalled as always, so coherence does not depend on these queues. They
-delay only sessions that have asked to be in them.
+The first session in a queue has the *quantum*. The leader defers the other members' requests for the directory, so that they do
+not recall the lease. The lease itself is granted and recalled as usual, so coherence does not depend on these queues. They
+delay only sessions that have asked to join.
 
-A rotation pays only if all busy mounts take part. So when one gives up, all pause for the same time, and try again together.
+A rotation helps only if all busy mounts take part. So when one gives up, all pause for the same time, and retry together.
 """
 
 from __future__ import annotations
@@ -21,15 +21,19 @@ QUANTUM_MAX_S: Final = 1.0
 #: Each pause is twice as long as the one before, unless that ended more than PAUSE_MAX_S ago.
 PAUSE_S: Final = 0.5
 PAUSE_MAX_S: Final = 120.0
-#: Members compare each round with their rate before the rotation, when the servers may have been slow. A pause lets them
-#: measure again. After so long, it is the shortest one.
+#: A rotation is paused at this age. Members compare each round with their rate before the rotation, when the servers may have
+#: been slow, and the pause lets them measure again. By this age, the backoff has been reset to PAUSE_S.
 AGE_MAX_S: Final = PAUSE_MAX_S
 _PAUSES_MAX: Final = 4096
 
 
 @dataclass(slots=True)
 class _Queue:
-    """`members`: the sessions in order, each with what waits for its quantum. `began_s`: the quantum of the first."""
+    """The rotation on one directory.
+
+    `members` maps each session, in queue order, to the callbacks that wait for its quantum. `began_s` is the start of the
+    current quantum.
+    """
 
     began_s: float
     expires_s: float
@@ -41,66 +45,72 @@ class Rotations:
 
     def __init__(self) -> None:
         self._queues: dict[int, _Queue] = {}  # by directory; none is empty
-        self.directories: dict[int, int] = {}  # by member
-        self._pauses: Recent[int, tuple[float, float]] = Recent(_PAUSES_MAX)  # by directory: its end and its length
+        self.directories: dict[int, int] = {}  # session -> the directory of its queue
+        self._pauses: Recent[int, tuple[float, float]] = Recent(_PAUSES_MAX)  # directory -> (end, length)
 
     def enqueue(self, session: int, ino: int, now_s: float) -> None:
-        """Move a session to the end of a directory's queue. If that is full or pauses, the session is in none afterwards."""
+        """Move a session to the end of a directory's queue. If the queue is full or paused, the session ends up in no queue."""
         if ino in self._queues and len(self._queues[ino].members.keys() - {session}) >= MEMBERS_MAX:
             self.pause(ino, now_s)
         if (pause := self._pauses.get(ino)) is not None and now_s < pause[0]:
             self.leave(session, now_s)
             return
-        released = self._remove(session, now_s)
+        callbacks = self._remove(session, now_s)
         queue = self._queues.setdefault(ino, _Queue(now_s, now_s + AGE_MAX_S))
-        queue.members[session], self.directories[session] = [], ino
-        for then in released:
-            then()
+        queue.members[session] = []
+        self.directories[session] = ino
+        # Resume only after the session has rejoined, so that the resumed requests see the complete queue.
+        for resume in callbacks:
+            resume()
 
     def pause(self, ino: int, now_s: float) -> None:
-        """Dissolve a directory's queue, if it has one, and allow no other for a while."""
+        """Dissolve a directory's queue, if it has one, and refuse a new one for a time that backs off exponentially."""
         if (queue := self._queues.pop(ino, None)) is None:
             return
         ended_s, length_s = self._pauses.get(ino) or (now_s, 0.0)
         length_s = min(2 * length_s, PAUSE_MAX_S) if length_s and now_s < ended_s + PAUSE_MAX_S else PAUSE_S
         self._pauses.put(ino, (now_s + length_s, length_s))
+        # Remove all members before resuming any, or a resumed request would look up the queue that no longer exists.
         for session in queue.members:
             del self.directories[session]
         for waiting in queue.members.values():
-            for then in waiting:
-                then()
+            for resume in waiting:
+                resume()
 
     def size(self, session: int) -> int:
         """How many members the session's queue has; 0 if it is in none."""
         return len(self._queues[self.directories[session]].members) if session in self.directories else 0
 
-    def defer_until_quantum(self, session: int, then: Callable[[], None]) -> bool:
-        """Whether a member has to wait. If so, `then` is called when it gets the quantum, or leaves."""
+    def defer_until_quantum(self, session: int, resume: Callable[[], None]) -> bool:
+        """Return whether the session must wait for its quantum. If so, call `resume` when it gets the quantum or leaves."""
         if session not in self.directories:
             return False
         members = self._queues[self.directories[session]].members
-        if waits := next(iter(members)) != session:
-            members[session].append(then)
-        return waits
+        must_wait = next(iter(members)) != session
+        if must_wait:
+            members[session].append(resume)
+        return must_wait
 
     def leave(self, session: int, now_s: float) -> None:
         """Remove a session from its queue, if it is in one, and pass its quantum on."""
-        for then in self._remove(session, now_s):
-            then()
+        for resume in self._remove(session, now_s):
+            resume()
 
     def _remove(self, session: int, now_s: float) -> list[Callable[[], None]]:
-        """Returns what need not wait any more."""
+        """Remove a session from its queue, and return the callbacks that the caller must now run."""
         if (ino := self.directories.pop(session, None)) is None:
             return []
         queue = self._queues[ino]
         had_quantum = next(iter(queue.members)) == session
-        released = queue.members.pop(session)
+        callbacks = queue.members.pop(session)
         if not queue.members:
             del self._queues[ino]
         elif had_quantum:
-            successor, queue.began_s = next(iter(queue.members)), now_s
-            released, queue.members[successor] = queue.members[successor], []
-        return released
+            successor = next(iter(queue.members))
+            queue.began_s = now_s
+            # No callback is lost here, because the session that had the quantum had none waiting.
+            callbacks, queue.members[successor] = queue.members[successor], []
+        return callbacks
 
     def pause_overdue(self, now_s: float) -> None:
         """End the rotations that are too old, or in which a session has kept the quantum for too long."""

@@ -1,7 +1,8 @@
 """The table of exclusive leases: which session holds which directory, and the recalls that are in progress.
 
-A leaseholder answers a recall when the state has all its changes. If it has not answered after a lease period, the leader
-revokes the lease. The leaseholder's remaining changes are late then. Others may only read the directory (claims.py).
+A leaseholder answers a recall once it has written back all its changes. If it has not answered after a lease period, the leader
+revokes the lease, and the leaseholder's remaining changes become late. Until they arrive or the session ends, other mounts may
+only read the directory (claims.py).
 
 The table lives in the leader's memory. A new leader treats every earlier session as a leaseholder of its whole volume, and
 recalls everything. The volume's grace period lasts until all have answered, or their lease period is over.
@@ -45,9 +46,10 @@ EVERYTHING: Final[int] = recalls.EVERYTHING
 
 SLOW_RECALL_S: Final = 1.0
 
-#: A session, and what it is asked for: a directory, REPORT or EVERYTHING. Or _ALL_BUT_ONE, and a volume.
-Wanted = tuple[int, int]
-#: In place of a session: the sessions that a grace period waits for, except the last one.
+#: Identifies a recall as (session, target), where the target is a directory, REPORT or EVERYTHING. The special key
+#: (_ALL_BUT_ONE, volume) waits for a grace period instead.
+RecallKey = tuple[int, int]
+#: A pseudo-session. A wait for it ends when the volume's grace period has only one session left to wait for.
 _ALL_BUT_ONE: Final = 0
 
 _REVOKED: Final = Ending(meta_pb2.End.UNAVAILABLE, "failed", "the client did not answer a recall in time; resume the session")
@@ -82,7 +84,11 @@ class SlowRecall(NamedTuple):
 
 @dataclass(slots=True)
 class _Recall:
-    """An unanswered recall. `waiting` gets the answer. `later` needs another report, as this one may lack new changes."""
+    """An unanswered recall.
+
+    The callbacks in `waiting` run when it ends. Those in `later` asked for a report after this one was requested, and need
+    another, because this one may miss newer changes.
+    """
 
     since_s: float
     waiting: list[Callable[[], None]] = field(default_factory=list)
@@ -106,10 +112,10 @@ class LeaseTable:
         self._leases: dict[int, Lease] = {}  # by directory
         self._held: dict[int, set[int]] = {}  # directories by session
         self._in_trash: set[int] = set()  # the directories of the leases that are `in_trash`
-        self._recalls: dict[Wanted, _Recall] = {}
+        self._recalls: dict[RecallKey, _Recall] = {}
         self._awaited: dict[int, dict[int, None]] = {}  # volume -> earlier sessions that its grace period waits for
         self._awaited_in: dict[int, int] = {}  # the volume of each of these sessions
-        self._held_back: dict[int, list[Callable[[], None]]] = {}  # by volume; wait for _ALL_BUT_ONE
+        self._held_back: dict[int, list[Callable[[], None]]] = {}  # volume -> callbacks that wait for _ALL_BUT_ONE
         self._late: set[int] = set()  # sessions that may send late changes
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.claims = Claims(txn, clock)
@@ -123,11 +129,15 @@ class LeaseTable:
         return len(self._leases)
 
     def load(self, sessions: Iterable[SessionRecord]) -> None:
-        """Begin the grace period for these sessions of an earlier leadership. All mounts wait for this loop, so it
-        allocates little."""
+        """Begin the grace period for these sessions of an earlier leadership.
+
+        No mount is served until this loop has finished, so it avoids allocations.
+        """
         for session in sessions:
+            # A stateless session has no leases and never reconnects, so waiting for it would only delay the volume.
             if session.stateless:
                 continue
+            # The previous leader's table is lost, so assume that the session has unsent changes wherever it has a claim.
             self._late.add(session.session)
             self.claims.unsettle(session.session, session.volume, claims.of_session(self._txn, session.session))
             self._awaited.setdefault(session.volume, {})[session.session] = None
@@ -135,11 +145,11 @@ class LeaseTable:
             self._recalls.setdefault((session.session, EVERYTHING), _Recall(self._clock()))  # `connected` sends it
 
     def make_late(self, session: int) -> None:
-        """Mark an expired session that is back as late. It has no leases, but may have changes that it made under them."""
+        """Mark a session as late when it wakes after expiring. It has no leases, but may still send changes made under them."""
         self._late.add(session)
 
     def end(self) -> None:
-        """Drop all leases and recalls at the end of the leadership, so that nobody waits any more."""
+        """Drop all leases and recalls at the end of the leadership, which resumes all waiters."""
         for session in {*self._held, *self._late, *self.rotations.directories, *(session for session, _ in self._recalls)}:
             self.drop_session(session)
 
@@ -153,7 +163,9 @@ class LeaseTable:
         return ino in self._held.get(session, ())
 
     def hidden_among(self, session: int, directories: frozenset[int]) -> frozenset[int]:
-        """The directories among these that other sessions hold, so that their attributes are not known here."""
+        """Return the subset of `directories` that other sessions have leased. The leader's attributes for these may
+        be stale.
+        """
         return frozenset(filter(self._leases.__contains__, directories)) - self._held.get(session, set())
 
     def others_hold(self, session: int) -> bool:
@@ -165,22 +177,24 @@ class LeaseTable:
         return [ino for ino in leasable_through(self._txn, inode) if ino in self._leases]
 
     def restored_with(self, directory: int, source: int) -> list[int]:
-        """The leased directories that a directory may take out of the trash when it leaves `source`. Raises CorruptState."""
+        """Return the leased directories that leave the trash if `directory` is moved out of `source`. Raises CorruptState."""
         inode = footprint.find(self._txn, directory) if self._in_trash else None
         if inode is None or not inode.is_dir or not reads.is_removed(self._txn, inode._replace(parent=source)):
             return []
         return list(filter(Region(self._txn, (directory,)).contains, self._in_trash))
 
     def covers(self, item: Item, result: Result) -> bool:
-        """Whether a leaseholder made this change under a lease that it still has. Then no other mount has cached the old
-        state."""
+        """Whether the change was made under a lease that its session still holds, so that no other mount needs an
+        invalidation.
+        """
         inode = result.parent or result.inode
+        # A late session has lost leases, and other mounts may have cached those directories since.
         if not item.at_ns or inode is None or item.session in self._late:
             return False
         return self.holds(item.session, inode.ino if inode.is_dir else inode.parent)
 
     def leaseholder(self, inode: Inode) -> Leaseholder | None:
-        """Who holds this inode exclusively. Recalls nothing."""
+        """Return the mount whose lease covers this inode, if any, without recalling the lease."""
         return next((Leaseholder(ino, self._client(self._leases[ino].session)) for ino in self.covering(inode)), None)
 
     def leaseholders(self, volume: int) -> list[int]:
@@ -188,19 +202,35 @@ class LeaseTable:
         return [session for session in self._held if self._volume(session) == volume]
 
     def leaseholders_near(self, volume: int, tops: Collection[int]) -> list[int]:
-        """The leaseholders whose grants overlap the trees at `tops`. Without `tops`, here and below: the whole volume."""
-        region, subtrees = Region(self._txn, tops), self.subtrees(volume) if tops else {}
-        return [one for one in self.leaseholders(volume) if one not in subtrees or region.overlaps(subtrees[one].top)]
+        """Return the leaseholders whose grants overlap the trees at `tops`.
+
+        In all methods of this class, an empty `tops` means the whole volume.
+        """
+        region = Region(self._txn, tops)
+        subtrees = self.subtrees(volume) if tops else {}
+        return [
+            session
+            for session in self.leaseholders(volume)
+            if session not in subtrees or region.overlaps(subtrees[session].top)
+        ]
 
     def leaseholders_in(self, volume: int, tops: Collection[int]) -> list[int]:
         """The sessions with leases in the trees at `tops`. This may read a record for each lease of `leaseholders_near`."""
         region = Region(self._txn, tops)
-        return [one for one in self.leaseholders_near(volume, tops) if not tops or any(map(region.contains, self._held[one]))]
+        return [
+            session
+            for session in self.leaseholders_near(volume, tops)
+            if not tops or any(map(region.contains, self._held[session]))
+        ]
 
     def subtrees(self, volume: int) -> dict[int, Subtree]:
-        """The leaseholders that see only a part of a volume, each with its part."""
+        """Return the granted subtree of each leaseholder that is confined to a part of the volume, by session."""
         sessions = filter(None, map(self._sessions.get, self.leaseholders(volume)))
-        return {one.id: one.permit.subtree for one in sessions if one.permit is not None and not one.permit.subtree.is_whole}
+        return {
+            session.id: session.permit.subtree
+            for session in sessions
+            if session.permit is not None and not session.permit.subtree.is_whole
+        }
 
     def volumes(self) -> set[int]:
         """The volumes with leases."""
@@ -221,17 +251,21 @@ class LeaseTable:
         """Whether the session has leases under which it may make further changes."""
         return session in self._held and session not in self._late and (session, EVERYTHING) not in self._recalls
 
-    def grace(self, volume: int, session: int = 0) -> list[Wanted]:
-        """What a request of this session must wait for next during a volume's grace period. It waits at most twice, however
-        many sessions there are."""
+    def grace(self, volume: int, session: int = 0) -> list[RecallKey]:
+        """Return the recalls that a request of this session must wait for next in the volume's grace period, if any.
+
+        Call this again after the wait. A request waits at most twice, however many sessions there are.
+        """
         awaited = self._awaited.get(volume)
         if awaited is None:
             return []
+        # Registering each request with each awaited session would take quadratic time after a failover. So wait until only one
+        # session is left, and then for that one, unless it is the requester itself.
         if len(awaited) > 1:
             return [(_ALL_BUT_ONE, volume)]
         return [(other, EVERYTHING) for other in awaited if other != session]
 
-    def any_grace(self) -> list[Wanted]:
+    def any_grace(self) -> list[RecallKey]:
         """Like `grace`, for any one of the volumes whose grace period has not ended."""
         return self.grace(next(iter(self._awaited), 0))
 
@@ -245,12 +279,15 @@ class LeaseTable:
         """Whether the session may get this directory, as far as leases and recalls are concerned."""
         if ino in self._leases or volume in self._barred or volume in self._awaited:
             return False
+        # The session's answer to a recall of EVERYTHING ends all its leases, and would end a new one too. A late session must
+        # write back first, because a new lease would make its old journal look protected by claims.
         if session in self._late or (session, EVERYTHING) in self._recalls:
             return False
+        # A leaseholder changes the directory without asking, so a lease would bypass another session's unsettled claim (L10).
         return not self.claims.blocker(volume, (ino,))
 
     def bar(self, volume: int, by: int) -> None:
-        """Begin (1) or end (-1) a time without new leases in a volume."""
+        """Suspend (`by` is 1) or resume (-1) the granting of leases in a volume. Calls nest."""
         adjust(self._barred, volume, by)
 
     def add(self, ino: int, lease: Lease) -> None:
@@ -258,6 +295,8 @@ class LeaseTable:
         self._leases[ino] = lease
         if lease.in_trash:
             self._in_trash.add(ino)
+        # The claim of an earlier lease on this directory may be scheduled for deletion, which would leave this lease without
+        # one.
         self.claims.keep(lease.session, ino)
         self._held.setdefault(lease.session, set()).add(ino)
         self.headroom.count_lease(lease.session, lease.scope, 1)
@@ -273,91 +312,113 @@ class LeaseTable:
         if ended and not self._held[session]:
             del self._held[session]
             self.headroom.release(session)
+        # Finish the recalls last. Their waiters run at once, and must see a consistent table.
         for ino in ended:
             self._finish((session, ino))
 
     # --- recalling ---
 
-    def in_the_way(self, session: int, directories: Iterable[int]) -> list[Wanted]:
-        """What other sessions must return before this one uses the directories. Drops leases that their leaseholders do not
-        know."""
-        wanted, asking = [], self._sessions.get(session)
+    def in_the_way(self, session: int, directories: Iterable[int]) -> list[RecallKey]:
+        """Return the recalls that must finish before this session may use the directories.
+
+        Conflicting leases that have not been sent yet are dropped instead, because their holders cannot have used them.
+        """
+        recall_keys = []
+        requester = self._sessions.get(session)
         for ino in directories:
             lease = self._leases.get(ino)
-            if lease is None or lease.session == session or (asking is not None and asking.volume != lease.volume):
+            # Ignore leases in other volumes, or a client could recall them by guessing inode numbers.
+            if lease is None or lease.session == session or (requester is not None and requester.volume != lease.volume):
                 continue
             if lease.is_sent:
-                wanted.append((lease.session, ino))
+                recall_keys.append((lease.session, ino))
             else:
                 self.drop(lease.session, (ino,))
-        return wanted
+        return recall_keys
 
-    def wait(self, wanted: Sequence[Wanted], then: Callable[[], None] = lambda: None) -> None:
-        """Ask for all these, and call `then` when they are answered or revoked."""
-        left = len(wanted) + 1
+    def wait(self, recall_keys: Sequence[RecallKey], resume: Callable[[], None] = lambda: None) -> None:
+        """Start these recalls, unless they are in progress, and call `resume` when all are answered or revoked."""
+        # The extra count is released after the loop, so that `resume` runs exactly once even if there are no recalls.
+        remaining = len(recall_keys) + 1
 
         def answered() -> None:
-            nonlocal left
-            left -= 1
-            if not left:
-                then()
+            nonlocal remaining
+            remaining -= 1
+            if not remaining:
+                resume()
 
-        for key in wanted:
+        for key in recall_keys:
             recall = self._recalls.get(key)
             if key[0] == _ALL_BUT_ONE:
                 self._held_back.setdefault(key[1], []).append(answered)
             elif recall is None:
-                self._ask(key, [answered])
+                self._start_recall(key, [answered])
+            elif key[1] == REPORT:
+                # The report in progress was requested earlier, and may miss changes that this waiter must see.
+                recall.later.append(answered)
             else:
-                (recall.later if key[1] == REPORT else recall.waiting).append(answered)
+                recall.waiting.append(answered)
         answered()
 
-    async def answered(self, wanted: Sequence[Wanted]) -> None:
-        """Like `wait`, for coroutines."""
+    async def answered(self, recall_keys: Sequence[RecallKey]) -> None:
+        """Start these recalls, and wait until all are answered or revoked."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.wait(wanted, partial(settle, done, None))
+        self.wait(recall_keys, partial(settle, done, None))
         await done
 
-    def everything(self, volume: int, tops: Collection[int] = ()) -> list[Wanted]:
-        """All leases of the leaseholders in the trees at `tops`, and those of an earlier leadership."""
+    def everything(self, volume: int, tops: Collection[int] = ()) -> list[RecallKey]:
+        """Return a recall of EVERYTHING for each leaseholder in the trees at `tops`, and each session in the grace period."""
         return [(session, EVERYTHING) for session in (*self.leaseholders_in(volume, tops), *self._awaited.get(volume, ()))]
 
     async def reported(self, volume: int = 0, tops: Collection[int] = ()) -> None:
-        """Return when the state has everything that leaseholders had changed before this call. They keep their leases.
+        """Wait until the leaseholders have written back all changes that they made before this call. They keep their leases.
 
-        After an election, this waits for the volume's grace period. With `volume` 0, it asks the leaseholders of all volumes
-        and waits for no grace period, so that a lost mount does not delay a list of the volumes."""
-        while wanted := self.grace(volume):
-            await self.answered(wanted)
+        After an election, this also waits for the volume's grace period. With `volume` 0, it asks the leaseholders of all
+        volumes and skips the grace periods, so that an unreachable mount does not delay a listing of the volumes.
+        """
+        while recall_keys := self.grace(volume):
+            await self.answered(recall_keys)
         await self.answered([(session, REPORT) for session in (self.leaseholders_near(volume, tops) if volume else self._held)])
 
-    def _ask(self, key: Wanted, waiting: list[Callable[[], None]]) -> None:
-        session, what = key
+    def _start_recall(self, key: RecallKey, waiting: list[Callable[[], None]]) -> None:
+        session, target = key
         self._recalls[key] = _Recall(self._clock(), waiting)
-        if what == EVERYTHING:
+        if target == EVERYTHING:
+            # Drop the leases that are not sent yet. Otherwise one could reach the mount after this recall, and the mount's
+            # answer would end it here while the mount still uses it.
             self.drop(session, [ino for ino in self._held.get(session, ()) if not self._leases[ino].is_sent])
-        self.recalled += self.count(session) if what == EVERYTHING else what != REPORT
-        self._tell(key)
+            self.recalled += self.count(session)
+        elif target != REPORT:
+            self.recalled += 1
+        self._send_recall(key)
 
-    def _tell(self, key: Wanted) -> None:
+    def _send_recall(self, key: RecallKey) -> None:
         session = self._sessions.get(key[0])
+        # Without a stream, the recall stays pending until the session reconnects or `revoke_overdue` ends it.
         if session is not None and session.stream is not None:
             session.stream.recalls += 1
             session.stream.notify(meta_pb2.Notification(recall=recalls.encode(key[1])))
 
     def connected(self, session: int, *, leases: bool) -> None:
-        """Recall everything from a session that has a new stream. The mount gave up its leases with the old one; they are free
-        once the state has its changes. `leases`: the client takes leases at all."""
+        """Recall all leases of a session that has opened a new stream. `leases` is whether the client uses leases at all.
+
+        The mount stopped using its leases when the old stream closed, but they stay in the table until it has written back.
+        """
         key = (session, EVERYTHING)
         if not leases:
             self.drop_session(session)
         elif key in self._recalls:
-            self._tell(key)
+            # The mount may never have received this recall. Resend it, but keep its deadline, so that reconnecting cannot
+            # postpone the revocation.
+            self._send_recall(key)
         elif session in self._held or session in self._late or (session, REPORT) in self._recalls:
             self.wait([key])
 
     def returned(self, session: int, answers: Sequence[int]) -> None:
-        """End the leases that a leaseholder has returned, recalled or not. The state has all its changes under them."""
+        """Handle a leaseholder's answers: end the leases that it has returned, whether or not they were recalled.
+
+        The mount answers only after all its changes under those leases have been applied.
+        """
         if EVERYTHING in answers:
             self.drop_session(session)
         elif REPORT in answers:
@@ -372,38 +433,44 @@ class LeaseTable:
         self.rotations.leave(session, self._clock())
 
     def revoke_overdue(self) -> None:
-        """Revoke what leaseholders have not returned in time. Call this many times per lease period."""
+        """Revoke the leases whose recalls have timed out. Call this many times per lease period."""
         now_s = self._clock()
         self.rotations.pause_overdue(now_s)
         for key, recall in list(self._recalls.items()):
             session = self._sessions.get(key[0])
             horizon_s = now_s - LEASE_S
-            # A silent session is past its lease period, and uses no lease.
+            # A mount that has been silent for a lease period has stopped using all its leases, so there is no need to wait for
+            # the recall's own timeout.
             is_silent = session is None or session.last_contact_s <= horizon_s
+            # An earlier revocation in this loop may have finished this recall, and a waiter may have started a new one under
+            # the same key.
             if self._recalls.get(key) is recall and (is_silent or recall.since_s <= horizon_s):
                 self._revoke(key[0], EVERYTHING if is_silent else key[1])
 
-    def _revoke(self, number: int, what: int) -> None:
-        """End a recall without its answer. The session becomes late, and loses its stream."""
-        session, held = self._sessions.get(number), self._held.get(number, set())
-        lost = set(held) if what == EVERYTHING else held & {what}
+    def _revoke(self, session_id: int, target: int) -> None:
+        """End a recall that was not answered. The session becomes late, and its stream is closed."""
+        session, directories = self._sessions.get(session_id), self._held.get(session_id, set())
+        revoked = set(directories) if target == EVERYTHING else directories & {target}
         if session is not None:
-            self._late.add(number)
-            self.claims.unsettle(number, session.volume, [ino for ino in lost if self._leases[ino].is_sent])
+            # Mark the session late and unsettle its claims before dropping the leases. Dropping them resumes the waiting
+            # changes, which would otherwise overtake the mount's unsent ones (invariant L10).
+            self._late.add(session_id)
+            self.claims.unsettle(session_id, session.volume, [ino for ino in revoked if self._leases[ino].is_sent])
             if session.stream is not None:
+                # Leases end with their stream, so closing it makes the mount stop using them and resend its journal.
                 session.stream.end(_REVOKED)
-        if lost:
+        if revoked:
             _log.warning(
                 "a mount did not return its directories in time; changes there wait until it is back, expires or is evicted",
-                session=number,
-                client=self._client(number),
-                directories=len(lost),
+                session=session_id,
+                client=self._client(session_id),
+                directories=len(revoked),
             )
-        if what == EVERYTHING:
-            self._drop_all(number)
+        if target == EVERYTHING:
+            self._drop_all(session_id)
         else:
-            self.drop(number, lost)
-            self._finish((number, what))
+            self.drop(session_id, revoked)
+            self._finish((session_id, target))
 
     def _drop_all(self, session: int) -> None:
         self.drop(session, self._held.get(session, ()))
@@ -411,34 +478,40 @@ class LeaseTable:
         self._finish((session, REPORT))
 
     def _stop_awaiting(self, session: int) -> None:
-        """End the grace period's wait for a session. With one left, requests look again: that session's own need not wait."""
+        """Stop waiting for a session in its volume's grace period.
+
+        When only one session is left, the deferred requests are checked again, because that session's own requests may proceed.
+        """
         volume = self._awaited_in.pop(session)
         awaited = self._awaited[volume]
         del awaited[session]
         if not awaited:
             del self._awaited[volume]
         elif len(awaited) == 1:
-            for then in self._held_back.pop(volume, ()):
-                then()
+            for resume in self._held_back.pop(volume, ()):
+                resume()
 
     def _note_duration(self, number: int, seconds: float) -> None:
         self.slowest = max(self.slowest, SlowRecall(seconds, self._client(number)))
         if seconds >= SLOW_RECALL_S and (session := self._sessions.get(number)) is not None:
             session.slow_recall = (self._clock(), seconds)
 
-    def _finish(self, key: Wanted) -> None:
-        """End a recall, if it is in progress, and call those who wait for it. Those who came too late get another report."""
+    def _finish(self, key: RecallKey) -> None:
+        """End a recall, if it is in progress, and resume its waiters."""
         recall = self._recalls.pop(key, None)
         if recall is None:
             return
-        session, what = key
-        if what not in (REPORT, EVERYTHING):
+        session, target = key
+        if target not in (REPORT, EVERYTHING):
             self._note_duration(session, self._clock() - recall.since_s)
+        # The waiters in `later` need a new report, unless the session has no leases left or is late. Asking a late session
+        # again could delay them for another lease period.
         if recall.later and session in self._held and session not in self._late:
-            self._ask(key, recall.later)
+            self._start_recall(key, recall.later)
         else:
             recall.waiting += recall.later
-        if what == EVERYTHING and session in self._awaited_in:
+        # Update the grace period before resuming the waiters, or they would recall from this session again.
+        if target == EVERYTHING and session in self._awaited_in:
             self._stop_awaiting(session)
-        for then in recall.waiting:
-            then()
+        for resume in recall.waiting:
+            resume()

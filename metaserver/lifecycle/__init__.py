@@ -1,2 +1,4 @@
-"""The leader's work for data that ages (docs/concepts/policies.md). runner.py starts it; keelfs/core/lifecycle/ has the
-rules."""
+"""The leader's execution of lifecycle policies (docs/concepts/policies.md).
+
+runner.py schedules the work, and keelfs/core/lifecycle/ has the rules.
+"""

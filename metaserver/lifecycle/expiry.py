@@ -1,7 +1,8 @@
 """Proposes the removal of expired entries, after the checks that only the leader can make: leases and open files.
 
-A unit may be too large for one step. So the leader walks it again in many, and notices what happens to the entries that it has
-passed (lease/pending_removals.py). It decides while no log entry is in progress, and the removal comes first in the next one.
+A unit may be too large to check in one step. So the leader walks it again in many steps, and tracks changes and opens of the
+entries that it has already visited (lease/pending_removals.py). It makes the final decision while no log entry is in flight,
+and puts the removal first in the next entry.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ from keelfs.raft.answers import settle
 BATCH_WORK: Final = 2048
 _REMOVAL_WORK: Final = 30
 
-#: By then, the mounts have reported a read to the use map.
+#: Mounts report a read to the use map within this time.
 _REPORTED_S: Final = 120.0
-#: So many entries of a unit share a round of recalls and invalidations.
+#: The number of a unit's entries that are checked in one round of recalls and invalidations.
 _ROUND_ENTRIES: Final = 128
 _AT_ANY_COST: Final = (1 << 32) - 1
 
@@ -60,9 +61,9 @@ _REASONS: Final = {
 }
 
 
-def work_of(found: DueEntry) -> int:
-    """The cost of removing an entry. The unit is the check of one entry on its way."""
-    return _REMOVAL_WORK + len(expire.way_to(found.entry)) + len(found.newer) + (found.unit.entries if found.unit else 0)
+def work_of(due: DueEntry) -> int:
+    """Return the cost of removing an entry, where checking one component of its path costs 1."""
+    return _REMOVAL_WORK + len(expire.path_to(due.entry)) + len(due.newer) + (due.unit.entries if due.unit else 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,50 +98,59 @@ class Expirer:
                     batch = self._removable(_undisturbed(batch, contents, pending, report), report)
                     pending.is_proposed = True
                     results = await asyncio.gather(*[self._propose(policy, due) for due in batch])
-        for one, result in zip(batch, results, strict=True):
+        for removal, result in zip(batch, results, strict=True):
             if result.errno:
                 _skip(FsError(result.errno, result.detail), report)
             else:
                 report.removed += 1
-                report.removed_bytes += one.unit.size if one.unit else one.entry.inode.size * one.entry.inode.is_reg
-                if one.entry.inode.is_dir and self.admission.limits_owners(volume):
-                    await free_owners(self.resources.store, self.writes, self.share, volume, one.entry.inode.ino)
+                report.removed_bytes += (
+                    removal.unit.size if removal.unit else removal.entry.inode.size * removal.entry.inode.is_reg
+                )
+                if removal.entry.inode.is_dir and self.admission.limits_owners(volume):
+                    await free_owners(self.resources.store, self.writes, self.share, volume, removal.entry.inode.ino)
 
     def _propose(self, policy: DirectoryPolicy, due: DueEntry) -> asyncio.Future[Result]:
-        """Submit a removal at once. Before a task with `Writes.call` starts, the changes of clients could be logged."""
+        """Submit a removal synchronously. With `Writes.call` in a task, clients' changes could be logged before it."""
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         item = Item(0, 0, 0, expire.proposal(policy, due))
         self.writes.submit(item, None, partial(settle, answer), due.entry.inode.volume, overtakes=True)
         return answer
 
     async def _recall(self, volume: int, directories: Collection[int]) -> bool:
-        """Recall the present leases on these directories, so that their holders report their changes and open files. Returns
-        False if one has lost its lease instead, and so may have opened any file."""
-        while wanted := self.leases.grace(volume):
-            await self.leases.answered(wanted)
+        """Recall the leases on these directories, so that their holders report their changes and open files.
+
+        Returns False if a lease was revoked instead of returned, because its holder may then have any file open.
+        """
+        while recalls := self.leases.grace(volume):
+            await self.leases.answered(recalls)
         await self.leases.answered(self.leases.in_the_way(0, directories))
         return not self.leases.claims.blocker(volume, directories)
 
     async def _inspect(self, due: DueEntry, pending: PendingRemoval) -> set[int] | SkipReason:
         """Walk a unit again, and add its inodes to the pending removal. Returns them, or why the unit must stay."""
-        judged, selection = due.unit, due.rule.selection
-        assert judged is not None
+        due_unit, selection = due.unit, due.rule.selection
+        assert due_unit is not None
         age_s = max(selection.unused_ns or 0, selection.unmodified_ns or 0) / 1e9
         since_s = asyncio.get_running_loop().time() - min(age_s, _REPORTED_S)
-        unit, inodes, parts = judged.afresh(self.resources.store), set[int](), list[WalkedEntry]()
-        walk = unit.survey(self.resources.store, self.writes.wall_ns, judged.entries)
-        async for part in self.share.paced(walk, lambda: judged.entries):
+        unit = due_unit.afresh(self.resources.store)
+        inodes: set[int] = set()
+        parts: list[WalkedEntry] = []
+        walk = unit.survey(self.resources.store, self.writes.wall_ns, due_unit.entries)
+        async for part in self.share.paced(walk, lambda: due_unit.entries):
             pending.inodes.add(part.inode.ino)
             inodes.add(part.inode.ino)
             parts.append(part)
-            if len(parts) == _ROUND_ENTRIES or unit.entries == judged.entries:
+            if len(parts) == _ROUND_ENTRIES or unit.entries == due_unit.entries:
                 if await self._may_be_open(parts, since_s):
                     return SkipReason.OPEN
                 parts.clear()
-        return inodes if unit.digest == judged.digest else SkipReason.CHANGED
+        return inodes if unit.digest == due_unit.digest else SkipReason.CHANGED
 
     async def _may_be_open(self, parts: Sequence[WalkedEntry], since_s: float) -> bool:
-        """Whether one of these entries may be open, or was opened after `since_s`: its reader may be between two shards."""
+        """Whether any of these entries may be open, or was opened after `since_s`.
+
+        Recent opens count because a program that loads a checkpoint may have closed one shard and not yet opened the next.
+        """
         directories = {ino for part in parts for ino in leasable_through(self.resources.store, part.inode)}
         if not await self._recall(parts[0].inode.volume, directories):
             return True
@@ -149,8 +159,10 @@ class Expirer:
         return is_open or await self._has_cached_open(parts)
 
     async def _has_cached_open(self, parts: Sequence[WalkedEntry]) -> bool:
-        """Have all mounts forget these files, as before an exclusive lease. Returns whether a mount has one open that it has
-        not reported yet."""
+        """Whether a mount has an unreported cached open of one of these files.
+
+        To find out, this invalidates the files on all mounts, as the grant of an exclusive lease does.
+        """
         by_directory, answers = defaultdict[Inode, list[Inode]](list), list[asyncio.Future[bool]]()
         for part in parts:
             if part.inode.is_reg:
@@ -162,32 +174,32 @@ class Expirer:
 
     def _removable(self, batch: Sequence[DueEntry], report: PassReport) -> list[DueEntry]:
         """Count the entries that must stay, and return the others."""
-        txn, left = self.resources.store, []
+        txn, removable = self.resources.store, []
         accounting = UsageAccounting(WriteBuffer(txn), self.writes.now_ns)
-        for one in batch:
+        for due in batch:
             try:
-                inode = expire.require_removable(txn, accounting, one.entry.directory.inode.ino, one.entry.inode.ino, one.unit)
+                inode = expire.require_removable(txn, accounting, due.entry.directory.inode.ino, due.entry.inode.ino, due.unit)
             except FsError as refusal:
                 _skip(refusal, report)
                 continue
             if self.open_files.held(inode.ino):
                 report.skipped[SkipReason.OPEN] += 1
             else:
-                left.append(one)
-        return left
+                removable.append(due)
+        return removable
 
-    def _directories(self, found: DueEntry) -> list[int]:
+    def _directories(self, due: DueEntry) -> list[int]:
         """The directories in which a leaseholder may have made changes that keep the entry from expiring."""
-        way = expire.way_to(found.entry)
-        inodes = [way[0].directory.inode, *[one.inode for one in (*way, *found.newer)]]
-        return [*[one.ino for one in inodes if one.is_dir], *self.leases.covering(found.entry.inode)]
+        path = expire.path_to(due.entry)
+        inodes = [path[0].directory.inode, *[entry.inode for entry in (*path, *due.newer)]]
+        return [*[inode.ino for inode in inodes if inode.is_dir], *self.leases.covering(due.entry.inode)]
 
 
 def _undisturbed(
     batch: Sequence[DueEntry], contents: dict[Unit, set[int] | SkipReason], pending: PendingRemoval, report: PassReport
 ) -> list[DueEntry]:
     """Count the units that have failed their inspection or were used since, and return the other entries."""
-    left = []
+    remaining = []
     for due in batch:
         inodes = set() if due.unit is None else contents[due.unit]
         if isinstance(inodes, SkipReason):
@@ -197,12 +209,12 @@ def _undisturbed(
         elif not inodes.isdisjoint(pending.changed):
             report.skipped[SkipReason.CHANGED] += 1
         else:
-            left.append(due)
-    return left
+            remaining.append(due)
+    return remaining
 
 
 def _skip(refusal: FsError, report: PassReport) -> None:
-    """Count a refusal that concerns one entry. Any other ends the pass."""
+    """Count a refusal that concerns only one entry. Any other error is raised, and ends the pass."""
     if refusal.errno not in _REASONS:
         raise refusal
     report.skipped[_REASONS[refusal.errno]] += 1

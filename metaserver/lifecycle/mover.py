@@ -1,8 +1,8 @@
 """Changes the storage classes of slices: the moves that a pass has planned, and the recalls of users.
 
 Rules
- - A change is in the state before its first request to the store. So the next leader continues each recall, and each move that
-   the store has started. It drops the other moves, whose files may no longer be due.
+ - A change is logged before its first request to the store. So the next leader resumes each recall, and each move that the
+   store has started. It drops the other moves, whose files may no longer be due.
  - Each volume has one task. So a move and a recall of one slice never overlap, and no volume waits for another's store.
  - A plan is only in memory, and the next pass replaces it.
  - If a slice is deleted during its change, the store may keep a copy of one block. That is garbage, which `keelfs gc` finds.
@@ -46,15 +46,15 @@ from keelfs.objects.block import REFERENCE_BYTES
 from keelfs.raft.errors import ReplicationError
 
 BATCH_SLICES: Final = 64
-#: For the plans of all volumes together. A chunk takes up to 2 KB.
+#: The limit on chunks in the plans of all volumes together. Each takes up to 2 KB of memory.
 CHUNKS_MAX: Final = 100_000
 _CHUNKS_MIN: Final = 2000
 _FAILURES_MAX: Final = 10_000
 #: A pass waits this long for its moves, which continue afterwards.
 SHORT_PLAN_S: Final = 30.0
-_LOOK_S: Final = 5.0
+_SCAN_INTERVAL_S: Final = 5.0
 _MIRROR_S: Final = 1.0
-#: The store is asked about waiting restores at growing intervals, because each request is billed.
+#: Pending restores are polled with backoff, because the store bills each request.
 _POLL_MIN_S: Final = 0.25
 _POLL_MAX_S: Final = 900.0
 _FAILURES: Final = (FsError, CorruptState, ReplicationError)
@@ -64,14 +64,14 @@ _log = get_logger(__name__)
 
 @dataclass(slots=True)
 class _Outcome:
-    """What became of a batch of changes to one class: the classes in which slices have ended, and the changes to drop."""
+    """The outcome of a batch of changes to one class: the final class of each finished slice, and the changes to drop."""
 
     ended: dict[int, str] = field(default_factory=dict)
     dropped: list[int] = field(default_factory=list)
 
 
 class Mover:
-    """The changes of class of one leadership."""
+    """Runs the storage class changes of all volumes, during one leadership."""
 
     def __init__(self, resources: ServerResources, writes: Writes, users: FileUsers, mirrors: Mirrors) -> None:
         self.resources: Final = resources
@@ -87,26 +87,29 @@ class Mover:
         return self._volumes[volume]
 
     def plan(self, volume: int) -> MovePlan:
-        """Start the plan of a pass, with half of the memory that other volumes leave. Raises FsError."""
+        """Create an empty plan for a pass. It may use half of the memory that other volumes' plans leave free.
+        Raises FsError.
+        """
         txn = self.resources.store
-        taken = sum(one.planned_chunks for number, one in self._volumes.items() if number != volume)
-        now, chunks_max = self.resources.cutoffs(volume), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
-        return MovePlan(txn, load_volume(txn, volume), now, chunks_max, CHANCE.getrandbits(48))
+        used_chunks = sum(mover.planned_chunks for number, mover in self._volumes.items() if number != volume)
+        cutoffs = self.resources.cutoffs(volume)
+        chunks_max = max((CHUNKS_MAX - used_chunks) // 2, _CHUNKS_MIN)
+        return MovePlan(txn, load_volume(txn, volume), cutoffs, chunks_max, CHANCE.getrandbits(48))
 
     async def run(self) -> None:
         """Keep a task for each volume that has work."""
-        working: dict[int, asyncio.Task[None]] = {}
+        workers: dict[int, asyncio.Task[None]] = {}
         async with BackgroundTasks() as tasks:
             while True:
-                working = {number: task for number, task in working.items() if not task.done()}
-                planned = {number for number, one in self._volumes.items() if one.planned_chunks}
-                for number in {*planned, *slice_classes.changing_volumes(self.resources.store)} - working.keys():
-                    working[number] = tasks.start(self.of(number).run())
-                await wait_at_most(self.news, _LOOK_S)
+                workers = {number: task for number, task in workers.items() if not task.done()}
+                planned = {number for number, mover in self._volumes.items() if mover.planned_chunks}
+                for number in {*planned, *slice_classes.changing_volumes(self.resources.store)} - workers.keys():
+                    workers[number] = tasks.start(self.of(number).run())
+                await wait_at_most(self.news, _SCAN_INTERVAL_S)
 
 
 class VolumeMover:
-    """The changes of class in one volume."""
+    """Runs the storage class changes of one volume."""
 
     def __init__(self, mover: Mover, volume: int) -> None:
         self.volume: Final = volume
@@ -115,8 +118,9 @@ class VolumeMover:
         self._clock = mover.resources.clock
         self._plan: MovePlan | None = None
         self._planned_index = 0
-        self._poll_at_s, self._pause_s = 0.0, _POLL_MIN_S  # the time is 0 for "at once", and infinite during a poll
-        self._failure: FsError | None = None  # of the whole volume
+        self._poll_at_s = 0.0  # 0 means immediately; infinite while a poll is running
+        self._pause_s = _POLL_MIN_S
+        self._failure: FsError | None = None  # an error that affects the whole volume
         self._failures: BoundedMap[int, FsError] = BoundedMap(_FAILURES_MAX)  # by slice
 
     @property
@@ -124,10 +128,11 @@ class VolumeMover:
         return 0 if self._plan is None else max(self._plan.chunks, 1)
 
     async def carry_out(self, plan: MovePlan) -> None:
-        """Start the moves of a finished plan, in place of what is left of the last one. Waits only for a short plan."""
+        """Start executing a plan, replacing any unfinished one, and wait up to SHORT_PLAN_S for it to complete."""
         if failure := self._any_failure():
             plan.note_stuck(failure.detail)
-        self._plan, self._planned_index = plan if plan.moves else None, self._mover.resources.last_record()
+        self._planned_index = self._mover.resources.last_record()
+        self._plan = plan if plan.moves else None
         self._mover.news.tell()
         await self._mover.news.until(lambda: self._plan is not plan, SHORT_PLAN_S)
 
@@ -149,10 +154,10 @@ class VolumeMover:
         return result.count
 
     async def run(self) -> None:
-        """Work until nothing is left."""
+        """Execute the plan and the logged changes until none remain."""
         while self._plan is not None or self._has_changes():
             if (plan := self._plan) is not None:
-                await self._follow(plan)
+                await self._execute_plan(plan)
             else:
                 await self._poll()
                 await self._mover.news.until(self._has_work, max(self._poll_at_s - self._clock(), 0))
@@ -167,8 +172,8 @@ class VolumeMover:
     def _has_work(self) -> bool:
         return self._plan is not None or not self._poll_at_s
 
-    def _owned(self) -> Volume:
-        """The volume. Raises FsError unless this leader may change its objects."""
+    def _require_owned(self) -> Volume:
+        """Return the volume. Raises FsError unless this leader may change its objects."""
         txn, volume = self._txn, require_writable(self._txn, self.volume)
         if not moves.may_delete(txn, volume.id) or catalog.is_outdated(txn, volume.id):
             raise FsError(errno.EAGAIN, "another Raft group is taking the volume over")
@@ -176,22 +181,23 @@ class VolumeMover:
 
     async def _record(self, name: str, outcome: _Outcome) -> None:
         if outcome.ended or outcome.dropped:
-            ended, found = tuple(outcome.ended), tuple(outcome.ended.values())
+            ended, classes = tuple(outcome.ended), tuple(outcome.ended.values())
             await self.propose(
-                ChangeClasses(self.volume, name, ended=ended, ended_classes=found, dropped=tuple(outcome.dropped))
+                ChangeClasses(self.volume, name, ended=ended, ended_classes=classes, dropped=tuple(outcome.dropped))
             )
 
     # --- the changes in the state ---
 
     async def _poll(self) -> None:
-        """Continue all changes that are under way, if it is time for that."""
+        """Advance all logged changes, if the next poll is due."""
         if (began_s := self._clock()) < self._poll_at_s:
             return
         self._poll_at_s = math.inf
         try:
             changes = slice_classes.changes(self._txn, self.volume)
             while batch := list(islice(changes, BATCH_SLICES)):
-                objects, outcomes = SliceObjects.of(self._mover.resources, self._owned()), defaultdict[str, _Outcome](_Outcome)
+                objects = SliceObjects.of(self._mover.resources, self._require_owned())
+                outcomes = defaultdict[str, _Outcome](_Outcome)
                 await objects.require_access()
                 self._failure = None
                 await run_together(self._continue(objects, change, outcomes[change.name]) for change in batch)
@@ -200,7 +206,7 @@ class VolumeMover:
         except _FAILURES as error:
             self._failure = _as_failure(error)
         finally:
-            if self._poll_at_s:  # nobody has called `hurry` meanwhile
+            if self._poll_at_s:  # `hurry` was not called meanwhile
                 self._pause_s = min(2 * max(self._pause_s, self._clock() - began_s), _POLL_MAX_S)
                 self._poll_at_s = self._clock() + self._pause_s
         if failure := self._any_failure():
@@ -218,26 +224,26 @@ class VolumeMover:
                 outcome.ended[change.slice] = ""
             self._failures.pop(change.slice, None)
         except FsError as error:
-            self._failures.put(change.slice, FsError(error.errno, error.detail))  # without its frames
+            self._failures.put(change.slice, FsError(error.errno, error.detail))  # a copy, to free the traceback
 
     # --- planned moves ---
 
-    async def _follow(self, plan: MovePlan) -> None:
+    async def _execute_plan(self, plan: MovePlan) -> None:
         """Make the moves of a plan, until another one replaces it. Archives come last, because they may wait for a mirror."""
         by_class = defaultdict[PricedClass, list[PlannedMove]](list)
         try:
             async for move in paced(plan.moves.values()):
                 by_class[move.target].append(move)
-            for target in sorted(by_class, key=lambda one: one.is_archive):
-                for at in range(0, len(by_class[target]), BATCH_SLICES):
+            for target in sorted(by_class, key=lambda storage_class: storage_class.is_archive):
+                for start in range(0, len(by_class[target]), BATCH_SLICES):
                     if not await self._await_turn(plan, target):
                         return
-                    await self._move_batch(plan, target.name, by_class[target][at : at + BATCH_SLICES])
+                    await self._move_batch(plan, target.name, by_class[target][start : start + BATCH_SLICES])
         except _FAILURES as error:
-            why = _as_failure(error).detail
-            _log.warning("cannot move data to another storage class", volume=plan.volume.name, why=why)
+            reason = _as_failure(error).detail
+            _log.warning("cannot move data to another storage class", volume=plan.volume.name, why=reason)
             async for move in paced(list(plan.moves.values())):
-                plan.settle(move, NotMoved.FAILED, why)
+                plan.settle(move, NotMoved.FAILED, reason)
         finally:
             if self._plan is plan:
                 self._plan = None
@@ -248,21 +254,21 @@ class VolumeMover:
         while True:
             await self._poll()
             mirrors = self._mover.mirrors.progress() if target.is_archive else ()
-            is_early = any(may_lack_data(one, plan.volume, self._planned_index) for one in mirrors)
-            plan.waits_for(NotMoved.MIRROR if is_early else NotMoved.QUEUED)
-            if self._plan is not plan or not is_early:
+            is_mirror_behind = any(may_lack_data(mirror, plan.volume, self._planned_index) for mirror in mirrors)
+            plan.waits_for(NotMoved.MIRROR if is_mirror_behind else NotMoved.QUEUED)
+            if self._plan is not plan or not is_mirror_behind:
                 return self._plan is plan
             await asyncio.sleep(_MIRROR_S)
 
     async def _move_batch(self, plan: MovePlan, name: str, batch: list[PlannedMove]) -> None:
-        now, before = (parse_object(one.settings_json) for one in (self._owned(), plan.volume))
-        if now.get("far_store") or now.get("store") != before.get("store"):
+        current, planned = (parse_object(volume.settings_json) for volume in (self._require_owned(), plan.volume))
+        if current.get("far_store") or current.get("store") != planned.get("store"):
             raise FsError(errno.EAGAIN, "the volume is moving to another store; finish that with `keelfs volume set --store`")
-        objects = SliceObjects.of(self._mover.resources, self._owned())
+        objects = SliceObjects.of(self._mover.resources, self._require_owned())
         if not (chosen := await self._choose(plan, objects, batch)):
             return
         slices, sizes, chunks = zip(
-            *[(one.slice, one.size, next(iter(one.chunks.values())).key) for one in chosen], strict=True
+            *[(move.slice, move.size, next(iter(move.chunks.values())).key) for move in chosen], strict=True
         )
         await self.propose(ChangeClasses(self.volume, name, slices, sizes, chunks))
         outcome, failures = _Outcome(), list[FsError]()
@@ -283,47 +289,51 @@ class VolumeMover:
             raise failures[0]
 
     async def _choose(self, plan: MovePlan, objects: SliceObjects, batch: list[PlannedMove]) -> list[PlannedMove]:
-        """The moves that can begin now. The others are settled."""
+        """Return the moves that can begin now, and record in the plan why the others cannot."""
         possible = [move async for move in paced(batch) if plan.objection(move) is None]
         unshared = await objects.store.unshared([move.slice for move in possible]) if possible else set()
         await self._mover.users.await_reports(self.volume, [move for move in possible if move.slice in unshared])
         checks, chosen = await MoveChecks.of(self._txn, self._mover.users, self.volume), []
-        now = self._mover.resources.cutoffs(self.volume)
+        cutoffs = self._mover.resources.cutoffs(self.volume)
         async for move in paced(batch):
-            if (why := await checks.objection(move, now) or plan.objection(move)) or move.slice not in unshared:
-                plan.settle(move, why or NotMoved.BORROWED)
+            reason = await checks.objection(move, cutoffs) or plan.objection(move)
+            if reason or move.slice not in unshared:
+                plan.settle(move, reason or NotMoved.BORROWED)
             else:
                 chosen.append(move)
         return chosen
 
     async def _move(self, plan: MovePlan, objects: SliceObjects, move: PlannedMove, outcome: _Outcome) -> NotMoved | None:
         """Move a slice, or return why not. The class that the store reports goes into `outcome`, for later passes."""
-        change, present = ClassChange(move.slice, move.size, move.target.name), plan.present(move.slice).name
+        change = ClassChange(move.slice, move.size, move.target.name)
+        recorded_class = plan.present(move.slice).name
         if slice_classes.change_of(self._txn, self.volume, move.slice) != change:
             return NotMoved.IN_USE
-        found, first, why = await objects.first_class(change), objects.blocks(change)[0], None
-        if found not in (present, change.name):
-            why = NotMoved.ELSEWHERE
-        elif found == present and (stored := await objects.store.stored_bytes(first)) == REFERENCE_BYTES:
-            why = NotMoved.IMPORTED
-        elif found == present and not plan.pays(move, stored / first.size):
-            why = NotMoved.NO_SAVING
+        actual_class = await objects.first_class(change)
+        first_block = objects.blocks(change)[0]
+        reason: NotMoved | None = None
+        if actual_class not in (recorded_class, change.name):
+            reason = NotMoved.ELSEWHERE
+        elif actual_class == recorded_class and (stored := await objects.store.stored_bytes(first_block)) == REFERENCE_BYTES:
+            reason = NotMoved.IMPORTED
+        elif actual_class == recorded_class and not plan.pays(move, stored / first_block.size):
+            reason = NotMoved.NO_SAVING
         else:
             await objects.move(change)
-            found = change.name
-        outcome.ended[move.slice] = "" if found == objects.default_class else found
-        return why
+            actual_class = change.name
+        outcome.ended[move.slice] = "" if actual_class == objects.default_class else actual_class
+        return reason
 
 
 def require_writable(txn: ReadTxn, volume: int) -> Volume:
     """Return the volume. Raises FsError unless policies may change its metadata now."""
     if (fence := succession.fence(txn)) is not None:
         raise FsError(errno.EAGAIN, succession.text(fence))
-    if moves.is_frozen(txn, volume) or not (found := reads.volume(txn, volume)).is_live:
+    if moves.is_frozen(txn, volume) or not (record := reads.volume(txn, volume)).is_live:
         raise FsError(errno.EAGAIN, "the volume is being moved, loaded or destroyed")
     if quarantine.find(txn, volume) is not None:
         raise FsError(errno.EROFS, "the volume is damaged and read-only; run `keelfs fsck --repair`")
-    return found
+    return record
 
 
 def _as_failure(error: Exception) -> FsError:

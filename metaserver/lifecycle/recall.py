@@ -1,7 +1,7 @@
 """Starts the recall of a file or a tree, and measures its progress. The mover does the work.
 
 The state may not know that a slice is archived (core/lifecycle/slice_classes.py). So the first request of a command has every
-slice checked in the store. Later requests mostly count.
+slice checked in the store. Later requests mostly just measure the progress.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from keelfs.protos import admin_pb2
 
 
 class TreeRecall:
-    """One request. `subtree`: what the caller may see, if that is limited."""
+    """Handles one recall request. `subtree` is what the caller may see, or None if it is unrestricted."""
 
     def __init__(self, txn: ReadTxn, mover: VolumeMover, subtree: Subtree | None, *, check_all: bool) -> None:
         self._txn = txn
@@ -45,7 +45,9 @@ class TreeRecall:
         self._batch: dict[int, tuple[int, bytes]] = {}  # by slice: its size, and the key of an owner
 
     async def run(self, top: Inode, turns: asyncio.Lock) -> admin_pb2.RecallFilesReply:
-        """Raises FsError, CorruptState, ReplicationError."""
+        """Start the recalls for the tree at `top`, and return their progress. Raises FsError, CorruptState,
+        ReplicationError.
+        """
         async for _ in paced(self._walk(top), turns=turns):
             if len(self._batch) >= BATCH_SLICES:
                 await self._begin()
@@ -74,7 +76,7 @@ class TreeRecall:
     def _children(self, directory: Inode) -> Iterator[int]:
         for key, value in Paged(self._shown).scan(keys.listings(directory.ino)):
             if keys.number_at(key, 9) >= directory.next_cookie:
-                return  # or a busy writer could keep the walk here forever
+                return  # skip new entries, or a busy writer could keep the walk here forever
             yield codec.entry_ino(value)
 
     def _may_read(self, inode: Inode) -> bool:
@@ -100,17 +102,18 @@ class TreeRecall:
                 yield
 
     def _owner(self, ino: int, index: int) -> bytes:
-        """The key under which the state has a chunk of a file, which may be in a snapshot."""
+        """Return the state key of a file's chunk. The file may be in a snapshot."""
         if self._shown.may_be_live(ino) or (view := self._shown.view_of(ino)) is None:
             return keys.chunk(ino, index)
-        saved = history.find_version(self._txn, key := keys.chunk(split(ino)[1], index), view.snapshot.number)
+        key = keys.chunk(split(ino)[1], index)
+        saved = history.find_version(self._txn, key, view.snapshot.number)
         return key if saved is None else saved[0]
 
     async def _begin(self) -> None:
         batch, self._batch = self._batch, {}
         if batch:
             sizes, chunks = zip(*batch.values(), strict=True)
-            begun = await self._mover.propose(ChangeClasses(self._mover.volume, "", tuple(batch), sizes, chunks))
-            self._reply.has_changed |= begun < len(batch)
+            started_count = await self._mover.propose(ChangeClasses(self._mover.volume, "", tuple(batch), sizes, chunks))
+            self._reply.has_changed |= started_count < len(batch)
         if batch or self._check_all:
             self._mover.hurry()

@@ -1,4 +1,4 @@
-"""What a pass of a policy has done, and why it has left files."""
+"""The report of a policy's pass: what it did, and why it skipped files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _EXAMPLE_BYTES_MAX: Final = 1024
 
 
 class SkipReason(enum.StrEnum):
-    """Why an expired entry has stayed. Commands print these values."""
+    """Why an expired entry was not removed. Commands print these values."""
 
     OPEN = "open"
     CHANGED = "changed"
@@ -34,7 +34,7 @@ class SkipReason(enum.StrEnum):
 
 
 _RAISE: Final = "raise it with `keelfs quota set --trash-bytes` or `--trash-inodes`"
-#: The reasons of which an administrator must learn.
+#: Advice for the reasons that need an administrator's attention.
 _ADVICE: Final = {
     SkipReason.NO_TRASH: "expired files stay, because the trash is off; run `keelfs volume set --trash-days 1`",
     SkipReason.TOO_LARGE: f"expired files stay, because they are larger than the trash's budget; remove them, or {_RAISE}",
@@ -48,17 +48,17 @@ class RefusalExamples:
     def __init__(self) -> None:
         self._paths: dict[tuple[int, Refusal], bytes] = {}
 
-    def add(self, entry: WalkedEntry, why: Refusal, prefix: bytes = b"") -> None:
+    def add(self, entry: WalkedEntry, reason: Refusal, prefix: bytes = b"") -> None:
         if len(self._paths) < _EXAMPLES_MAX:
-            self._paths.setdefault((entry.directory.inode.ino, why), (prefix + entry.path)[:_EXAMPLE_BYTES_MAX])
+            self._paths.setdefault((entry.directory.inode.ino, reason), (prefix + entry.path)[:_EXAMPLE_BYTES_MAX])
 
     def messages(self, prefix: bytes = b"") -> list[policy_pb2.RefusedEntry]:
-        return [policy_pb2.RefusedEntry(path=prefix + path, why=why.value) for (_, why), path in self._paths.items()]
+        return [policy_pb2.RefusedEntry(path=prefix + path, why=reason.value) for (_, reason), path in self._paths.items()]
 
 
 @dataclass(slots=True)
 class PassReport:
-    """Counts during a pass. `error`: what has ended it early. `ended_ns` is a steady time."""
+    """The counters of one pass. `error` is set if the pass was aborted. `ended_ns` is a steady time."""
 
     policy: str = ""
     removed: int = 0
@@ -71,23 +71,23 @@ class PassReport:
     ended_ns: int = 0
     refused: RefusalExamples = field(default_factory=RefusalExamples)
 
-    def note_refusal(self, entry: WalkedEntry, why: Refusal) -> None:
+    def note_refusal(self, entry: WalkedEntry, reason: Refusal) -> None:
         self.skipped[SkipReason.REFUSED] += 1
-        self.refused.add(entry, why)
+        self.refused.add(entry, reason)
 
     @property
     def failure(self) -> str:
-        """Why the pass has done less than the policy asks for; empty if it has not."""
+        """Why the pass did less than the policy requires, or "" if it succeeded."""
         return self.error or next((advice for reason, advice in _ADVICE.items() if self.skipped[reason]), self.moves.failure)
 
     @property
     def warning(self) -> str:
-        """What `keelfs status` says of the pass. It names no files, which its readers might not be allowed to see."""
+        """The warning for `keelfs status`, or "". It names no files, because its readers may not be allowed to see them."""
         refusal = "entries stay, because keep= cannot treat them as whole checkpoints; `keelfs policy show` says why"
         return self.failure or (refusal if self.skipped[SkipReason.REFUSED] else "")
 
 
 def note_damage(damage: CorruptState) -> str:
-    """Log damaged metadata, and return the text for reports. The details may name files that their readers must not see."""
+    """Log damaged metadata, and return a generic message for reports, because the details may name confidential files."""
     _log.error("a policy or a recall met damaged metadata", damage=str(damage))
     return "the metadata is damaged; run `keelfs fsck`"

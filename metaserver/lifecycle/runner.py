@@ -1,4 +1,4 @@
-"""Gives each policy a pass about once an hour.
+"""Runs a pass of each policy about once an hour.
 
 Policies run in *jobs*. All policies of a volume that move data form one job, because their files may share objects. Each other
 policy is a job of its own. Several jobs run at a time, so a large tree does not hold up the others.
@@ -32,21 +32,25 @@ from keelfs.raft.errors import NotLeader, ReplicationError
 
 _log = get_logger(__name__)
 
-#: From the end of a pass to the next one.
+#: The time from the end of a pass to the start of the next.
 INTERVAL_NS: Final = 3600 * 10**9
-#: Between two searches for jobs that are due.
+#: The interval between scans for due jobs.
 LOOK_S: Final = 60.0
-#: Of the hourly jobs, and again of those that commands request. So neither kind can keep the other waiting.
+#: The limit on concurrent jobs. Hourly jobs and jobs that commands request are counted separately, so neither kind can starve
+#: the other.
 JOBS_MAX: Final = 8
 
 
 class _Job(NamedTuple):
     volume: int
-    directory: int  # 0: all whose policies move data
+    directory: int  # 0 stands for all directories whose policies move data
 
 
 class PolicyRunner:
-    """`reports` has the last pass of each policy, by volume and directory. `running`: the directories of passes under way."""
+    """Schedules and runs the passes of all policies.
+
+    `reports` has the last pass of each policy, by volume and directory. `running` has the directories with a pass in progress.
+    """
 
     def __init__(self, resources: ServerResources, expirer: Expirer, mover: Mover) -> None:
         self._txn = resources.store
@@ -73,7 +77,7 @@ class PolicyRunner:
     async def start_due(self) -> None:
         """Start the jobs that are due."""
         waiting: list[tuple[_Job, list[int]]] = []
-        volumes = {one.id for one in reads.volumes(self._txn) if one.is_live}
+        volumes = {record.id for record in reads.volumes(self._txn) if record.is_live}
         async for volume in self._share.paced(volumes | self.reports.keys()):
             if volume in volumes and next(policy_index.of_volume(self._txn, volume), 0):
                 waiting += (await self._survey(volume)).items()
@@ -84,10 +88,10 @@ class PolicyRunner:
             if job not in self._jobs and any(self._is_due(job.volume, ino) for ino in directories):
                 await self._start(job, directories, self._hourly_slots)
 
-    async def run_now(self, volume: int, wanted: Collection[int]) -> None:
-        """Give the policies of these directories a pass that begins after this call, and wait for it. Raises NotLeader."""
+    async def run_now(self, volume: int, requested: Collection[int]) -> None:
+        """Run a fresh pass of these directories' policies, after any pass in progress, and wait for it. Raises NotLeader."""
         for job, directories in (await self._survey(volume)).items():
-            if not any(ino in wanted for ino in directories):
+            if not any(ino in requested for ino in directories):
                 continue
             if job in self._jobs:
                 await asyncio.wait([self._jobs[job]])
@@ -100,12 +104,14 @@ class PolicyRunner:
     def last_pass(self, volume: int, directory: int) -> PassReport | None:
         """The last pass of the directory's present policy."""
         report = self.reports.get(volume, {}).get(directory)
-        return report if report is not None and report.policy == self._text(directory) else None
+        return report if report is not None and report.policy == self._policy_text(directory) else None
 
     def failures(self, volume: int) -> dict[int, str]:
         """Why the last passes in a volume have failed or refused entries, by directory."""
         reports = self.reports.get(volume, {}).items()
-        return {ino: why for ino, one in reports if (why := one.warning) and one.policy == self._text(ino)}
+        return {
+            ino: warning for ino, report in reports if (warning := report.warning) and report.policy == self._policy_text(ino)
+        }
 
     async def _start(self, job: _Job, directories: list[int], slots: asyncio.Semaphore) -> None:
         """Wait for a slot, and start the job unless it is running. It keeps the slot even if its command is interrupted."""
@@ -115,7 +121,7 @@ class PolicyRunner:
         else:
             self._jobs.start(job, self._work(job, directories)).add_done_callback(lambda _: slots.release())
 
-    def _text(self, directory: int) -> str:
+    def _policy_text(self, directory: int) -> str:
         return (self._txn.get(keys.xattr(directory, xattrs.POLICY)) or b"").decode(errors="replace")
 
     def _is_due(self, volume: int, directory: int) -> bool:
@@ -124,35 +130,37 @@ class PolicyRunner:
 
     async def _survey(self, volume: int) -> dict[_Job, list[int]]:
         """Find the jobs of a volume with their directories, and forget the reports of policies that are gone."""
-        jobs, gone = defaultdict[_Job, list[int]](list), set(self.reports[volume])
+        jobs, stale = defaultdict[_Job, list[int]](list), set(self.reports[volume])
         async for ino in self._share.paced(policy_index.of_volume(self._txn, volume)):
-            jobs[_Job(volume, 0 if rules.moves_data(self._text(ino)) else ino)].append(ino)
-            gone.discard(ino)
-        for ino in gone:
+            jobs[_Job(volume, 0 if rules.moves_data(self._policy_text(ino)) else ino)].append(ino)
+            stale.discard(ino)
+        for ino in stale:
             self.reports[volume].pop(ino, None)
         return jobs
 
     async def _work(self, job: _Job, directories: list[int]) -> None:
-        reports = {ino: PassReport(self._text(ino)) for ino in CHANCE.sample(directories, len(directories))}
+        reports = {ino: PassReport(self._policy_text(ino)) for ino in CHANCE.sample(directories, len(directories))}
         self.running.update(reports)
         with _noting_errors(*reports.values()):
-            moving = None if job.directory else self._mover.plan(job.volume)
+            plan = None if job.directory else self._mover.plan(job.volume)
             async for ino, report in self._share.paced(reports.items()):
                 with _noting_errors(report):
-                    await self._pass(job.volume, ino, report, moving)
-            if moving is not None:
+                    await self._pass(job.volume, ino, report, plan)
+            if plan is not None:
                 require_writable(self._txn, job.volume)
-                await self._mover.of(job.volume).carry_out(moving)
+                await self._mover.of(job.volume).carry_out(plan)
         self.running.difference_update(reports)
         for ino, report in reports.items():
-            report.ended_ns, self.reports[job.volume][ino] = self._time.steady_ns(), report
+            report.ended_ns = self._time.steady_ns()
+            self.reports[job.volume][ino] = report
             if report.removed:
                 _log.info("a policy moved expired files to the trash", volume=job.volume, ino=ino, count=report.removed)
             if report.failure:
                 _log.warning("a policy has failed; retrying later", volume=job.volume, ino=ino, reason=report.failure)
 
-    async def _pass(self, volume: int, ino: int, report: PassReport, moving: MovePlan | None) -> None:
-        txn, report.policy = self._txn, self._text(ino)
+    async def _pass(self, volume: int, ino: int, report: PassReport, plan: MovePlan | None) -> None:
+        txn = self._txn
+        report.policy = self._policy_text(ino)
         require_writable(self._txn, volume)
         top = footprint.find(txn, ino)
         if top is None or not policy_index.live_above(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
@@ -160,21 +168,22 @@ class PolicyRunner:
         cutoffs = self._mover.resources.cutoffs(volume)
         findings = due.due(txn, top, policy, cutoffs, on_refusal=report.note_refusal, kept=report.kept)
         batch, work = list[DueEntry](), 0
-        walk = findings if moving is None else moving.adding(findings, policy, report.moves)
-        # A pass cannot know how much is left. The best guess is as much again as it has removed.
-        async for found in self._share.paced(walk, lambda: report.removed):
-            if found is None:
+        walk = findings if plan is None else plan.adding(findings, policy, report.moves)
+        # A pass cannot know its backlog, so it uses the number of entries removed so far as an estimate.
+        async for finding in self._share.paced(walk, lambda: report.removed):
+            if finding is None:
                 continue
-            if self._text(ino) != report.policy:
+            if self._policy_text(ino) != report.policy:
                 return
-            if not found.rule.removes:
+            if not finding.rule.removes:
                 report.due_to_move += 1
                 continue
-            if work >= BATCH_WORK or found.entry.inode.is_dir:  # the last tree must be in its owners' budgets first
+            # A directory starts a new batch, because the previous tree must first be charged to its owners' trash budgets.
+            if work >= BATCH_WORK or finding.entry.inode.is_dir:
                 await self._expirer.remove(policy, batch, report)
                 batch, work = [], 0
-            batch.append(found)
-            work += work_of(found)
+            batch.append(finding)
+            work += work_of(finding)
         await self._expirer.remove(policy, batch, report)
 
 
@@ -185,11 +194,11 @@ def _noting_errors(*reports: PassReport) -> Iterator[None]:
         yield
         return
     except (FsError, ReplicationError) as error:
-        why = str(error)
+        message = str(error)
     except CorruptState as damage:
-        why = note_damage(damage)
+        message = note_damage(damage)
     except Exception:
         _log.exception("a policy met a bug")
-        why = "the pass met a bug in the server; report the leader's log"
+        message = "the pass met a bug in the server; report the leader's log"
     for report in reports:
-        report.error = report.error or why
+        report.error = report.error or message

@@ -25,8 +25,11 @@ _CHECK_S: Final = 20.0
 
 @dataclass(frozen=True, slots=True)
 class SliceObjects:
-    """The slices of one volume in its store. Blocks change in their order, so the first one shows whether a move has started,
-    and the last one whether all restores have."""
+    """Accesses the slices of one volume in its store.
+
+    A slice's blocks are processed in order. So the first block shows whether a move has started, and the last block shows
+    whether all restores have been requested.
+    """
 
     store: BlockClasses
     block_bytes: int
@@ -44,7 +47,7 @@ class SliceObjects:
 
     def blocks(self, change: ClassChange) -> list[Block]:
         starts = range(0, change.size, self.block_bytes)
-        return [Block(change.slice, at, min(self.block_bytes, change.size - start)) for at, start in enumerate(starts)]
+        return [Block(change.slice, index, min(self.block_bytes, change.size - start)) for index, start in enumerate(starts)]
 
     async def first_class(self, change: ClassChange) -> str:
         """The class of the slice's first block, as the store calls it."""

@@ -1,7 +1,8 @@
 """How callers share the admin port's connections, calls and buffers.
 
-A name's tokens count apart from its certificate, or an administrator's token could lock the administrator out. One token may
-take half of what its name's tokens may. The tokens of all names together get as much as NAMES names.
+An identity's tokens are counted separately from its certificate, or an administrator's token could lock the administrator out.
+A single token may use half of the limit for all its identity's tokens. The tokens of all identities together may use NAMES
+times that limit.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ class CallShares:
         return bool(self._used)
 
     def add(self, caller: RemoteCaller, amount: int) -> None:
-        """Count more, or with a negative amount less."""
+        """Add `amount` to the caller's usage. A negative amount releases usage."""
         for account in accounts_of(caller):
             adjust(self._used, account, amount)
 
     def has_room(self, caller: RemoteCaller, amount: int, per_name: int) -> bool:
-        """Whether the caller may take so much more."""
-        return all(self._used[account] + amount <= part * per_name for account, part in accounts_of(caller).items())
+        """Whether the caller may use `amount` more, if each identity is limited to `per_name`."""
+        return all(self._used[account] + amount <= factor * per_name for account, factor in accounts_of(caller).items())
 
 
 def accounts_of(caller: RemoteCaller) -> dict[object, float]:
-    """The accounts in which a caller counts, each with its limit as a multiple of a name's."""
+    """Return the accounts that a caller is charged to, each with its limit as a multiple of the limit per identity."""
     if caller.token is None:
         return {caller.name: 1}
     return {("tokens",): NAMES, ("tokens", caller.name): 1, ("tokens", caller.name, owner_of(caller)): 0.5}

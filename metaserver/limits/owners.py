@@ -1,4 +1,4 @@
-"""How the tokens of one identity divide what the identity may have: first between their directories, then between their labels.
+"""How the tokens of one identity share its limits: first among their directories, then among their labels.
 
 The Kubernetes driver labels a token with its node, so the label alone does not tell claims apart, and a claim must not gain by
 being mounted on many nodes. A renewed token has the same owner. No rule here raises a limit of the identity.
@@ -25,8 +25,9 @@ class TokenOwner(NamedTuple):
 
 
 CERTIFICATE: Final = TokenOwner()
-#: The `place` of delegated sessions on a mount with a certificate. Each user counts like a token there, so that a user's
-#: penalty spares the mount. On a mount with a token, all users count as that token: its bearer could invent users.
+#: The `place` of delegated sessions on a mount with a certificate. Each user counts as a separate token there, so that
+#: throttling a user does not affect the mount. On a mount with a token, all users count as that token, because its bearer could
+#: invent users.
 COMMANDS: Final = b"commands"
 
 
@@ -39,46 +40,48 @@ def owner_of(caller: RemoteCaller) -> TokenOwner:
     return TokenOwner(limit.volume.encode() + b"/" + limit.path, label)
 
 
-def reserves(most: int) -> tuple[int, int]:
-    """How much of an identity's limit one token leaves to the others, and how much all tokens of one directory do."""
-    reserve = reserve_of(most)
+def reserves(limit: int) -> tuple[int, int]:
+    """Return how much of an identity's limit must be left free by one token, and by all tokens of one directory."""
+    reserve = reserve_of(limit)
     return reserve, (reserve + 1) // 2
 
 
 def excess(items: Iterable[tuple[TokenOwner, _T]], size: Callable[[_T], int], limit: float) -> Iterator[tuple[list[_T], float]]:
-    """Once the items together reach the limit: those of each token that has its fair part or more, and that part."""
+    """Yield (items, fair share) for each token that uses its fair share or more. Yields nothing if the total is
+    below `limit`.
+    """
     places: dict[bytes, dict[str, list[_T]]] = {}
     for (place, label), item in items:
         places.setdefault(place, {}).setdefault(label, []).append(item)
-    sizes = [[(own, sum(map(size, own))) for own in labels.values()] for labels in places.values()]
-    of_place = _fair_part([sum(used for _, used in tokens) for tokens in sizes], limit)
+    sizes = [[(token_items, sum(map(size, token_items))) for token_items in labels.values()] for labels in places.values()]
+    place_share = _fair_share([sum(used for _, used in tokens) for tokens in sizes], limit)
     for tokens in sizes:
-        of_token = _fair_part([used for _, used in tokens], of_place)
-        yield from ((own, of_token) for own, used in tokens if used >= of_token)
+        token_share = _fair_share([used for _, used in tokens], place_share)
+        yield from ((token_items, token_share) for token_items, used in tokens if used >= token_share)
 
 
-def _fair_part(sizes: list[int], limit: float) -> float:
-    """The max-min fair part: what is left for each of the large ones when the small ones keep theirs. Infinite if all fit."""
-    for at, size in enumerate(sorted(sizes)):
-        if size >= (part := limit / (len(sizes) - at)):
-            return part
+def _fair_share(sizes: list[int], limit: float) -> float:
+    """Return the max-min fair share of `limit` among these sizes, or infinity if they all fit."""
+    for index, size in enumerate(sorted(sizes)):
+        if size >= (share := limit / (len(sizes) - index)):
+            return share
         limit -= size
     return math.inf
 
 
 def largest(items: Iterable[_T], size: Callable[[_T], int], limit: float) -> Iterator[_T]:
-    """The largest items, until the others together are within the limit."""
-    sizes = {one: size(one) for one in items}
+    """Yield the largest items until the remaining ones fit within `limit`."""
+    sizes = {item: size(item) for item in items}
     total = sum(sizes.values())
-    for one in sorted(sizes, key=sizes.__getitem__, reverse=True):
+    for item in sorted(sizes, key=sizes.__getitem__, reverse=True):
         if total <= limit:
             return
-        yield one
-        total -= sizes[one]
+        yield item
+        total -= sizes[item]
 
 
 class FairQueue(Generic[_T]):
-    """An ordered set in which directories take turns, their tokens too, and each token's items keep their order."""
+    """An ordered set that is round robin among directories and among their tokens, and first in, first out for each token."""
 
     def __init__(self) -> None:
         self._places: OrderedDict[bytes, OrderedDict[str, OrderedDict[_T, None]]] = OrderedDict()

@@ -1,11 +1,13 @@
-"""What the leader remembers of a client across its streams and sessions: how long it has made others wait, and what its changes
-cost. A client is a token or certificate at one address. A server without TLS cannot tell more than sessions apart.
+"""Throttles clients that delay other mounts or send expensive changes.
 
-Each of the two is a leaky bucket, stored as the time at which it will be empty. So a client may hold up others for a twentieth
-of the time.
+The leader tracks both across a client's streams and sessions. A client is a token or certificate at one address. Without TLS,
+each session counts as a client.
 
-Each step of a run counts as a change. A run of cheap steps would otherwise look like one costly change, and all mounts of the
-client would get only one change under way.
+Delay and cost each have a leaky bucket, stored as the time at which it will be empty. They drain at a rate that lets a client
+hold up others for a twentieth of the time.
+
+Each step of a run counts as a change. A run of cheap steps would otherwise look like one expensive change, and all mounts of
+the client would be limited to one change in flight.
 """
 
 from __future__ import annotations
@@ -16,33 +18,34 @@ from typing import Final
 
 from keelfs.protos.lease_times import LEASE_S
 
-_DRAIN: Final = 20.0  # seconds in which one second is forgiven
-#: Above so many seconds of delay, a client loses the right to cache. A mount that dies or freezes once stays below.
+_DRAIN: Final = 20.0  # seconds that it takes to drain one second from a bucket
+#: Above this many seconds of delay, a client loses the right to cache. A mount that dies or freezes once stays below.
 DELAY_MAX_S: Final = LEASE_S + 1.0
 UNCACHED_S: Final = 60.0
-#: A client whose changes take longer than this in one entry gets only CHANGES_S worth of them under way, at least one.
+#: If a client's changes in one entry take longer than this, it may have only CHANGES_S worth in flight, but at least one.
 LONG_S: Final = 0.02
 _CHEAP_S: Final = 0.0005  # a change that needs no pacing
 CHANGES_S: Final = 0.01
 PACED_MAX_S: Final = 60.0
-#: Changes that take less are not measured. They are bounded by the size of an entry.
+#: Changes that are faster than this are not measured, because the size of an entry bounds their total cost.
 ORDINARY_S: Final = 150e-6
-#: As in TCP's slow start, a client begins with so many changes under way, and each result that it has waited for adds one.
+#: The initial limit on a client's changes in flight. As in TCP's slow start, each result raises the limit by one while the
+#: client is waiting for it.
 CHANGES_FIRST: Final = 8
 
 
 @dataclass(slots=True, eq=False)
 class Throttle:
-    """Times are by the leader's monotonic clock."""
+    """The throttling state of one client. Times are from the leader's monotonic clock."""
 
     streams: int = 0
     delay_until_s: float = -math.inf
     uncached_until_s: float = -math.inf
     paced_until_s: float = -math.inf
-    changes: int = 0  # without a result
+    changes: int = 0  # in flight
     changes_max: float = math.inf
-    paced_max: float = math.inf  # up to which `changes_max` may grow
-    is_waiting: bool = False  # for `changes_max`, since the last review
+    paced_max: float = math.inf  # the ceiling for `changes_max`
+    is_waiting: bool = False  # whether the client has hit `changes_max` since the last review
     first_max: float = math.inf
 
     def answered(self, count: int) -> None:
@@ -51,7 +54,7 @@ class Throttle:
             self.changes_max = min(self.changes_max + count, self.paced_max)
 
     def delayed(self, seconds: float, now_s: float) -> float:
-        """Changes of others have waited for this client's acknowledgements. Returns its delay that is not forgiven yet."""
+        """Record that other mounts waited `seconds` for this client's acknowledgements. Returns the delay now in its bucket."""
         self.delay_until_s = max(self.delay_until_s, now_s) + seconds * _DRAIN
         delay_s = (self.delay_until_s - now_s) / _DRAIN
         if delay_s > DELAY_MAX_S:
@@ -59,17 +62,19 @@ class Throttle:
         return delay_s
 
     def applied(self, count: int, seconds: float, now_s: float) -> None:
-        """So many of its changes in one entry have taken so much CPU time."""
+        """Record that `count` changes of this client took `seconds` of CPU time in one entry, and pace the client if needed."""
         if seconds <= _CHEAP_S * count:
             return
-        fitting = max(CHANGES_S * count / seconds, 1.0)
-        if (count > 1 and seconds > LONG_S) or fitting <= 2 * self.paced_max < math.inf:
-            self.paced_max = min(self.paced_max, fitting)
-            self.changes_max = min(self.changes_max, fitting)
+        affordable_count = max(CHANGES_S * count / seconds, 1.0)
+        if (count > 1 and seconds > LONG_S) or affordable_count <= 2 * self.paced_max < math.inf:
+            self.paced_max = min(self.paced_max, affordable_count)
+            self.changes_max = min(self.changes_max, affordable_count)
             self.paced_until_s = min(max(self.paced_until_s, now_s) + seconds * _DRAIN, now_s + PACED_MAX_S)
 
     def review(self, now_s: float) -> bool:
-        """Call this every second or so. Returns whether anything is left to remember."""
+        """Expire the pacing and decay an unused limit. Call this about once a second. Returns False if the record can be
+        dropped.
+        """
         if self.paced_until_s <= now_s:
             self.paced_max = math.inf
         if not self.is_waiting or self.changes_max < self.first_max:

@@ -1,8 +1,8 @@
 """An upper estimate of the work of changes that are not applied yet.
 
-The real work is measured when a change is applied (replica/stepwise.py), and paces its client (throttle.py). That is too late
-for one purpose: a logged entry must be applied whole, and reads wait for it. So the log takes only WORK_MAX at a time, and this
-module finds the small requests that are much work. It need not be exact, and an ordinary change has no work here.
+The actual work is measured when a change is applied (replica/stepwise.py), and is used to pace its client (throttle.py). That
+is too late to protect reads, which must wait while a logged entry is applied as a whole. So the log accepts only WORK_MAX at a
+time, and this module detects requests that are small but expensive. It need not be exact, and an ordinary change counts as 0.
 
     an operation's work comes from                  found by
     the lists in it                                 its fields
@@ -30,22 +30,23 @@ from keelfs.core.operations import OPERATIONS, types_that
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
-#: One unit is one element of a list, such as a name or a slice. So many take 10 to 30 ms.
+#: One unit is one element of a list, such as a name or a slice. This many units take 10 to 30 ms.
 WORK_MAX: Final = 1024
-#: To read and write an account; to pass one that the entry has read already; to update a file's record for a directory.
+#: The costs of reading and writing an account, of visiting an account that the entry has already read, and of updating a file's
+#: link record for one directory.
 _ACCOUNT: Final = 0.6
 _LEVEL: Final = 0.05
 _NAME: Final = 1.2
-#: These levels, and one account, are part of an ordinary change.
+#: This many directory levels, and one account, are free, because an ordinary change needs them too.
 _LEVELS_FREE: Final = 32
 _SIZE: Final = int(ops.SetAttrValid.SIZE)
 _CHUNK_EXTENTS: Final = 4  # a record is as much work as this many of its extents
-_BARRIERS: Final = 128  # to compare the directories above two places (core/tree/barriers.py)
+_BARRIERS: Final = 128  # the cost of comparing the ancestors of two directories (core/tree/barriers.py)
 _LOCK_BYTES: Final = 37
 
 
 def listed(op: ops.Op) -> int:
-    """The work that an operation shows by itself: the elements of its lists."""
+    """Return the number of elements in an operation's lists, which is the work that is known without reading the state."""
     count = 0
     for name in _SHAPES[type(op)].lists:
         count += len(getattr(op, name))
@@ -53,10 +54,11 @@ def listed(op: ops.Op) -> int:
 
 
 class Work:
-    """The work of changes that enter the log together: `units`. `earlier`: of those that are in the log and not applied yet.
+    """Estimates, in `units`, the work of changes that enter the log together.
 
-    The state does not show what any of these will add. So each change counts as deep as the deepest one, and a file as large
-    as the changes before may make it."""
+    `earlier` has the estimates of entries that are logged but not applied. The state does not reflect any of these changes yet.
+    So each change is assumed to be as deep as the deepest one, and each file as large as the preceding changes could make it.
+    """
 
     def __init__(self, txn: ReadTxn, earlier: Iterable[Work] = ()) -> None:
         self.units = 0.0
@@ -69,21 +71,23 @@ class Work:
         self._earlier_levels = -_LEVELS_FREE
         self.added: dict[bytes, int] = {}  # extents, locks and names, by the prefix of their keys
         self._all_added = [self.added]
-        for one in earlier:
-            self._earlier_levels += one.levels
-            self._all_added.append(one.added)
+        for work in earlier:
+            self._earlier_levels += work.levels
+            self._all_added.append(work.added)
 
     def add(self, item: ops.Item) -> float:
         """Count a change. Returns the part of its work that `listed` does not show."""
-        op, known = item.op, len(self._depths)
+        op, known_directories = item.op, len(self._depths)
         shape = _SHAPES[type(op)]
-        # It deletes the results that it acknowledges. The first item of a session is bounded by machine.FORGET_MAX.
+        # Applying an item deletes the results that it acknowledges. For a session's first item, machine.FORGET_MAX bounds that
+        # work.
         units: float = max(item.acked_seq - self._acked.get(item.session, item.acked_seq), 0) >> 4
         self._acked[item.session] = item.acked_seq
         try:
             walks = self._enter(shape, op) if shape.parents else 0
             if shape.charged:
-                walks, units = walks + 1, units + self._of_names(getattr(op, shape.charged))
+                walks += 1
+                units += self._of_names(getattr(op, shape.charged))
             if shape.moves:
                 units += self._of_rename(op)
             if shape.estimate is not None:
@@ -91,37 +95,41 @@ class Work:
         except CorruptState:
             return 0  # applying the change will report the corruption
         self.levels = min(self._deepest + self._moved, len(self._depths))
-        units += max(len(self._depths) - known - 1, 0) * _ACCOUNT + walks * max(self.levels + self._earlier_levels, 0) * _LEVEL
-        if shape.is_buffered:  # it reads and writes the accounts anew
-            units += min(max(self.levels + self._earlier_levels, 0), known) * _ACCOUNT
+        units += (
+            max(len(self._depths) - known_directories - 1, 0) * _ACCOUNT
+            + walks * max(self.levels + self._earlier_levels, 0) * _LEVEL
+        )
+        if shape.is_buffered:  # a buffered operation reads and writes the accounts again
+            units += min(max(self.levels + self._earlier_levels, 0), known_directories) * _ACCOUNT
         self.units += units + (listed(op) if shape.lists else 0)
         return units
 
     def add_record(self, record: ops.MirrorRecord) -> None:
-        """Count an entry of a mirror's source. Each reads and writes its accounts anew."""
+        """Count an entry of a mirror's source. Each such entry reads and writes its accounts separately."""
         for item in record.entry.items:
             self.add(item)
         self.units += max(self.levels + self._earlier_levels, 0) * _ACCOUNT
 
-    def _coming(self, prefix: bytes, more: int = 0) -> int:
-        """How many records the changes so far may add under a prefix. The current one may add `more`."""
-        found = sum([added.get(prefix, 0) for added in self._all_added])
+    def _pending_records(self, prefix: bytes, more: int = 0) -> int:
+        """Return how many records earlier changes may add under a prefix, and note that the current one may add `more`."""
+        count = sum([added.get(prefix, 0) for added in self._all_added])
         if more:
             self.added[prefix] = self.added.get(prefix, 0) + more
-        return found
+        return count
 
     # --- directories ---
 
     def _enter(self, shape: _Shape, op: Any) -> int:
-        """Find the depths of the directories in which an operation uses names. Returns how often it walks up from one."""
-        parents, limit = set(), len(self._depths) + 2 * ancestors.REACH  # an operation with more is refused
+        """Record the depths of an operation's parent directories. Returns how many times the operation walks up the tree."""
+        parents = set()
+        limit = len(self._depths) + 2 * ancestors.REACH  # the core refuses an operation that visits more directories
         for part in ops.steps_of(op):
             for name in shape.parents:
                 parents.add(parent := getattr(part, name))
                 if parent not in self._depths and len(self._depths) <= limit:
                     self._depth(parent)
         if shape.links:
-            self._coming(keys.links(op.ino), 1)
+            self._pending_records(keys.links(op.ino), 1)
         if shape.removes:
             self._enter_last_name(shape, op)
         if not shape.has_steps:
@@ -133,7 +141,7 @@ class Work:
         return len(parents) + len(op.steps) - [*map(type, op.steps)].count(ops.CreateFile)  # new files share their walk
 
     def _enter_last_name(self, shape: _Shape, op: Any) -> None:
-        """Find the depth of the directory that keeps a file's last name after a removal. A file with a backlog charges it."""
+        """Record the depth of the directory that has a file's last name after a removal, which a backlog would charge."""
         parent, name = (op.parent2, op.name2) if shape.moves else (op.parent, op.name)
         entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
         if entry is not None and self._txn.get(keys.backlog(entry.ino)) is not None:
@@ -141,23 +149,23 @@ class Work:
                 self._depth(other)
 
     def _depth(self, ino: int) -> int:
-        """The depth of a directory. One that does not exist may be the deepest, made by an earlier change."""
-        depths, passed = self._depths, list[int]()
+        """Return the depth of a directory. A missing one counts as the deepest, because an unapplied change may create it."""
+        depths, path = self._depths, list[int]()
         while ino not in depths:
             value = self._txn.get(keys.tree(ino))
-            if value is None or len(passed) not in ancestors.LEVELS:
+            if value is None or len(path) not in ancestors.LEVELS:
                 depths[ino] = self._deepest + 1
                 break
-            passed.append(ino)
+            path.append(ino)
             ino = codec.parent_of_account(value)
         depth = depths[ino]
-        for one in reversed(passed):
-            depths[one] = depth = depth + 1
+        for ancestor in reversed(path):
+            depths[ancestor] = depth = depth + 1
         self._deepest = max(self._deepest, depth)
         return depth
 
     def _of_rename(self, op: Any) -> float:
-        """The work of taking a tree to another directory, which may search it for its height."""
+        """Estimate the work of moving a tree to another directory, which may have to search the tree for its height."""
         if op.parent == op.parent2:
             return 0
         depth = max(self._depth(op.parent), self._depth(op.parent2))
@@ -172,9 +180,9 @@ class Work:
         return units
 
     def _of_names(self, ino: int) -> float:
-        """The work of charging an inode to the directories of its further names."""
+        """The work of charging an inode to the directories of its hard links."""
         inode = footprint.find(self._txn, ino)
-        names, limit = self._coming(keys.links(ino)), len(self._depths) + ancestors.REACH
+        names, limit = self._pending_records(keys.links(ino)), len(self._depths) + ancestors.REACH
         for parent in ancestors.parents_of(self._txn, inode) if inode is not None else ():
             self._depth(parent)
             names += 1
@@ -188,8 +196,8 @@ class Work:
     # --- extents and locks ---
 
     def _extents(self, ino: int, offset: int, length: int, more: int = 0) -> int:
-        """The extents in the chunks of a range, or enough to fill the log."""
-        count = self._coming(keys.chunks(ino), more)
+        """Count the extents in the chunks of a range. Stops early once the count is enough to reach WORK_MAX."""
+        count = self._pending_records(keys.chunks(ino), more)
         first, last = min(offset, FILE_SIZE_MAX) // CHUNK_BYTES, (offset + length) // CHUNK_BYTES
         for key, value in self._txn.scan(keys.chunks(ino), keys.chunk(ino, first - 1) if first else b""):
             if count > 2 * WORK_MAX or key > keys.chunk(ino, min(last, 2**32 - 1)):
@@ -198,10 +206,10 @@ class Work:
         return count
 
     def of_commit(self, op: ops.CommitSlices) -> int:
-        chunks = {one.chunk for one in op.slices}
+        chunks = {piece.chunk for piece in op.slices}
         if op.append and (inode := footprint.find(self._txn, op.ino)) is not None:
             chunks = {inode.size // CHUNK_BYTES}
-        count = self._coming(keys.chunks(op.ino), 2 * len(op.slices))
+        count = self._pending_records(keys.chunks(op.ino), 2 * len(op.slices))
         for chunk in islice(chunks, 128):  # a commit with more is refused
             count += len(self._txn.get(keys.chunk(op.ino, chunk)) or b"") // RECORD_BYTES
         return count // (32 if op.append else 4)  # an append frees nothing
@@ -211,7 +219,7 @@ class Work:
 
     def of_fallocate(self, op: ops.Fallocate) -> int:
         count = self._extents(op.ino, op.offset, FILE_SIZE_MAX)  # a shift moves all that follows
-        self._coming(keys.chunks(op.ino), 2 + count)
+        self._pending_records(keys.chunks(op.ino), 2 + count)
         return count // 2 + min(op.length // CHUNK_BYTES, WORK_MAX)
 
     def of_copy(self, op: ops.CopyRange) -> int:
@@ -223,7 +231,7 @@ class Work:
 
     def of_lock(self, op: ops.SetLock) -> int:
         key = keys.locks(op.ino, op.kind & 1)
-        return (self._coming(key, 1) + len(self._txn.get(key) or b"") // _LOCK_BYTES) // 4 + (32 if op.wait else 0)
+        return (self._pending_records(key, 1) + len(self._txn.get(key) or b"") // _LOCK_BYTES) // 4 + (32 if op.wait else 0)
 
     def of_close(self, op: ops.CloseSession) -> int:
         value = self._txn.get(keys.session_acked(op.session))
@@ -250,21 +258,21 @@ assert types_that(Does.WRITE | Does.LOCK) <= _ESTIMATES.keys(), "an operation on
 
 
 class _Shape(NamedTuple):
-    """What the fields and the declaration of an operation tell about its work."""
+    """The properties of an operation type that determine its work, derived from its fields and its declaration."""
 
     lists: tuple[str, ...]
     parents: tuple[str, ...]  # the fields that name a directory
-    has_steps: bool  # they have these fields
-    is_buffered: bool  # as core/ops/run.py
-    charged: str  # the field with an inode from which it walks up
+    has_steps: bool  # if so, `parents` names fields of the steps
+    is_buffered: bool  # applied through a write buffer, as in core/ops/run.py
+    charged: str  # the field with the inode whose ancestors are charged
     links: bool  # it gives `ino` another name
-    removes: bool  # one name
-    moves: bool  # one name, from `parent` to `parent2`
+    removes: bool  # it removes one name
+    moves: bool  # it moves one name from `parent` to `parent2`
     estimate: Callable[[Work, Any], int] | None
 
 
 def _shape(op: Any) -> _Shape:
-    types, does = {one.name: str(one.type) for one in fields(op)}, op.declared.does
+    types, does = {field.name: str(field.type) for field in fields(op)}, op.declared.does
     inodes = [name for name in ("ino", "ino2") if name in types]
     return _Shape(
         lists=tuple(name for name, text in types.items() if text.startswith("tuple[")),

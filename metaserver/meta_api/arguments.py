@@ -1,6 +1,6 @@
 """Validates the fields of public requests, and converts them to those of a session's requests. Every function raises FsError.
 
-Only forms and sizes are checked here; the rules of the file system are the core's. Every size must be bounded, because an
+Only syntax and sizes are checked here; the core enforces the file system's rules. Every size must be bounded, because an
 oversized frame would end a session that other calls share.
 """
 
@@ -39,14 +39,14 @@ _CORE_TAGS: Final = {public: core for core, public in ACL_TAGS.items()}
 
 
 class Location(NamedTuple):
-    """The file to which `names` lead from the directory `inode`, or from the volume's root if that is 0."""
+    """A path, as `names` relative to the directory `inode`, or to the volume's root if `inode` is 0."""
 
     inode: int
     names: tuple[bytes, ...]
 
 
 def location(request: Any, prefix: str = "") -> Location:
-    """The file that the fields `path` and `inode` name. With the prefix "new_", that of `new_path` and `new_inode`."""
+    """Parse the request's `path` and `inode` fields, or `new_path` and `new_inode` if `prefix` is "new_"."""
     path = _text(request, f"{prefix}path", wire.PATH_BYTES_MAX, errno.ENAMETOOLONG)
     inode = getattr(request, f"{prefix}inode")
     if not path and not inode:
@@ -78,7 +78,7 @@ def cred(request: Any) -> pb.Cred | None:
 
 
 def ticket(request: Any, client: RemoteCaller) -> bytes:
-    """What identifies all attempts of a change (core/receipts.py). It is empty without a request ID."""
+    """Return the ticket that all retries of a change share (core/receipts.py), or b"" if there is no request ID."""
     if not request.request_id:
         return b""
     request_id = _bounded("request_id", request.request_id.encode(), REQUEST_ID_BYTES_MAX, errno.EINVAL)
@@ -94,7 +94,7 @@ def mode_and_umask(text: str, default: int) -> tuple[int, int]:
 
 
 def new_attributes(request: api.SetAttrRequest) -> pb.SetAttr:
-    """The change of the attributes that the request sets."""
+    """Convert a public SetAttrRequest to a session's SetAttr."""
     change = pb.SetAttr()
     if request.mode:
         change.valid |= SetAttrValid.MODE
@@ -115,7 +115,7 @@ def new_attributes(request: api.SetAttrRequest) -> pb.SetAttr:
 
 
 def page(request: api.ReadDirRequest) -> pb.ReadDir:
-    """The read of one page of a directory. A page token is the cookie of the previous page's last entry."""
+    """Build the request for one page of a directory. A page token is the cookie of the previous page's last entry."""
     if not _PAGE_TOKEN.fullmatch(request.page_token) or (cookie := int(request.page_token or 0)) >= 1 << 64:
         raise FsError(errno.EINVAL, "page_token is invalid; use the next_page_token of the previous page")
     return pb.ReadDir(after=cookie, limit=min(request.page_size or PAGE_MAX, PAGE_MAX), attrs=request.with_attributes)

@@ -54,8 +54,11 @@ def _public(handler: _Handler) -> _Handler:
 
 
 def _any_directory(call: Call, volume: str) -> bytes:
-    """A directory for a call whose inodes are outside all grants. Any session will refuse these, but a retry needs a writable
-    one, to learn the outcome of an earlier attempt."""
+    """Choose a granted directory for a call whose inodes are outside all of the caller's grants.
+
+    Any session will refuse these inodes. A writable grant is preferred, because a retry needs one to learn the outcome of an
+    earlier attempt.
+    """
     if call.tenant is None:
         return b""
     if grants := [scope.grant for scope in call.tenant.scopes(volume)]:
@@ -64,13 +67,16 @@ def _any_directory(call: Call, volume: str) -> bytes:
 
 
 async def _settle(session: CallSession, ticket: bytes, failure: FsError) -> Attr:
-    """Return or raise the outcome that all attempts of a change share. This one may have failed because another succeeded."""
+    """Settle a failed attempt, and return or raise the outcome that all attempts of the change share.
+
+    This attempt may have failed only because an earlier one succeeded.
+    """
     settle = pb.Settle(ticket=ticket, errno=failure.errno, detail=failure.detail[: wire.DETAIL_CHARS_MAX])
     return Attr((await session.ask(pb.Request(settle=settle))).attr)
 
 
 class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
-    """Answers at the leader, to which the gate (admin/gate.py) relays the calls that it has authenticated."""
+    """Implements `Meta` on the leader. The gate (admin/gate.py) authenticates the calls, and relays them here."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
         super().__init__(resources, leadership)
@@ -196,13 +202,14 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
     # --- what all calls share ---
 
     async def _reader(self, request: Any, call: Call) -> tuple[User, Location]:
-        """The user who makes a read, and the file that it names."""
+        """Return the calling user and the target location of a read."""
         cred, location = arguments.cred(request), arguments.location(request)
         return User(await self._session(call, request.volume, [location]), cred), location
 
     async def _change(self, request: Any, call: Call, change: pb.Request, **locations: Location) -> api.Attributes:
         """Make a change, whose inodes are at `locations`. Returns the attributes of its file."""
-        cred, change.ticket = arguments.cred(request), arguments.ticket(request, call.caller)
+        cred = arguments.cred(request)
+        change.ticket = arguments.ticket(request, call.caller)
         session = await self._session(call, request.volume, locations.values())
         try:
             attr = await User(session, cred).change(change, locations)
@@ -213,19 +220,19 @@ class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
         return replies.attributes(attr)
 
     async def _session(self, call: Call, volume: str, locations: Iterable[Location]) -> CallSession:
-        """The session of the grant that covers all locations. This only chooses one: its guard confines the call."""
+        """Return a session for the grant that covers all locations. Access is enforced by the session's guard, not here."""
         require_volume_name(volume)
         places = [await self._place(call, volume, inode) if inode else b"/".join(names) for inode, names in locations]
         paths = [components(place) for place in places if place is not None] or [components(_any_directory(call, volume))]
-        shared = b"/".join(os.path.commonprefix(paths))  # noqa: RUF071  # these are lists, so it compares whole names
-        grant = self._resources.policy.mount_grant(call.caller, volume, shared)
+        common_path = b"/".join(os.path.commonprefix(paths))  # noqa: RUF071  # these are lists, so it compares whole names
+        grant = self._resources.policy.mount_grant(call.caller, volume, common_path)
         return await self._sessions.get(call.caller, volume, grant.path)
 
     async def _place(self, call: Call, volume: str, ino: int) -> bytes | None:
         """The directory of the grant under which a call uses an inode; None if no grant contains it."""
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
-        await self._reported(volume, call)  # a leaseholder may have created the inode, and not sent it yet
+        await self._collect_journals(volume, call)  # a leaseholder may have created the inode, and not sent it yet
         with contextlib.suppress(FsError):
             return self._granted_directory(call, volume, ino)
         return None

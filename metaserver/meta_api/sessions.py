@@ -48,8 +48,8 @@ class CallSession:
         self._loop = asyncio.get_running_loop()
         self._ids = itertools.count(1)
         self._last_seq = 0
-        self._answers: dict[int, asyncio.Future[pb.Response]] = {}  # of the unanswered requests, by ID
-        self._seqs: dict[int, int] = {}  # of the changes among them, in ascending order
+        self._answers: dict[int, asyncio.Future[pb.Response]] = {}  # unanswered requests, by ID
+        self._seqs: dict[int, int] = {}  # request ID -> seq of each unanswered change, in ascending order
         self._is_receive_due = False
         self._was_used = True  # since the last tick
         self._tick_s = min(IDLE_S, _ttl_s(stream) / 3)
@@ -89,13 +89,15 @@ class CallSession:
         self._streams.take(self._session, self._stream, frame.SerializeToString())
 
     def _wake(self) -> None:
-        # Not at once, because the server may still amend or hold back its last answer.
+        # Receive in a later step of the event loop, because the server may still amend or hold back its last answer.
         if not self._is_receive_due:
             self._is_receive_due = True
             self._loop.call_soon(self._receive)
 
     def _receive(self) -> None:
-        """Deliver the stream's answers. Its notifications concern only caches, locks and file contents."""
+        """Deliver the stream's answers. Notifications are ignored, because they concern only caches, locks and file
+        contents.
+        """
         self._is_receive_due = False
         for frame in map(pb.ServerFrame.FromString, self._stream.gather()):
             for response in frame.responses:
@@ -151,10 +153,10 @@ class CallSessions:
             return session
         if key not in self._opening:
             self._opening[key] = self._tasks.start(self._open(key))
-        opened = await asyncio.shield(self._opening[key])
-        if isinstance(opened, Ending):
-            raise _refusal(opened)
-        return opened
+        outcome = await asyncio.shield(self._opening[key])
+        if isinstance(outcome, Ending):
+            raise _refusal(outcome)
+        return outcome
 
     async def _open(self, key: _Key) -> CallSession | Ending:
         client = f"gRPC calls from {key.caller.address}"
@@ -162,12 +164,12 @@ class CallSessions:
         try:
             if isinstance(streams := self._leadership.current(), Ending):
                 return streams
-            begun = await streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), key.caller, is_internal=True)
+            outcome = await streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), key.caller, is_internal=True)
         finally:
             del self._opening[key]
-        if isinstance(begun, Ending):
-            return begun
-        session = self._sessions[key] = CallSession(streams, *begun, on_end=partial(self._remove, key))
+        if isinstance(outcome, Ending):
+            return outcome
+        session = self._sessions[key] = CallSession(streams, *outcome, on_end=partial(self._remove, key))
         return session
 
     def _remove(self, key: _Key, session: CallSession) -> None:
@@ -187,6 +189,9 @@ def _refusal(ending: Ending) -> AdminError:
 
 
 def _interruption(ending: Ending) -> AdminError:
-    """The error for a call whose session has ended. Its reason must not be one that promises that nothing has changed."""
+    """Return the error for a call whose session has ended.
+
+    The outcome is unknown, so the reason is always "unavailable". The ending's own reason could imply that nothing has changed.
+    """
     message = f"the call was interrupted ({ending.reason or 'session-closed'}); send it again, with the same request ID"
     return AdminError(errno.EAGAIN, "unavailable", message)

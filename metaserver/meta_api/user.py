@@ -1,7 +1,7 @@
 """Does for a call what the kernel does for a program on a mount: it resolves paths, and sends requests as one user.
 
-The server checks that user's permissions. Only two rules are here, because mounts leave them to the kernel: protected hard
-links, and that only root sees the names of trusted attributes.
+The server checks that user's permissions. This module enforces only the two rules that mounts leave to the kernel: hard links
+are protected, and only root sees the names of trusted attributes.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ AT_JUNCTION: Final = errno.EMULTIHOP
 
 
 class User:
-    """A POSIX user on a session: `cred`, or else the default user of its grant. Everything raises FsError and AdminError."""
+    """A POSIX user on a session: `cred`, or else the grant's default user. All methods raise FsError and AdminError."""
 
     def __init__(self, session: CallSession, cred: pb.Cred | None) -> None:
         grant = session.grant
@@ -74,7 +74,7 @@ class User:
         raise FsError(errno.EAGAIN, "the ACL was removed during the call; try again")
 
     async def change(self, request: pb.Request, locations: Mapping[str, Location]) -> Attr:
-        """Make a change, and return its file's attributes. `locations`: for each field of the change that takes an inode."""
+        """Make a change, and return its file's attributes. `locations` has the path for each inode field of the request."""
         message = getattr(request, request.WhichOneof("op") or "")
         message.cred.CopyFrom(self._cred)
         async with AsyncExitStack() as stack:
@@ -99,7 +99,7 @@ class User:
             raise
 
     async def _resolve(self, location: Location) -> int:
-        """The inode number of a file that is not a junction."""
+        """Resolve a location to an inode number. Refuses a junction."""
         return await self._enter(await self._walk(location))
 
     async def _walk(self, location: Location) -> Attr | None:

@@ -1,12 +1,11 @@
 """The leader of a mirror follows its source: it reads the source's changelog and writes the records to this cluster's own log.
 
-The position is kept only in the state (core/cluster/mirror.py). So after a failure on either side, following resumes from
-there, and earlier proposals that are still applied are skipped. Two entries are in progress at a time; what the source has sent
-meanwhile waits in the stream. The record that fences the source is never applied: when a mirror reaches it, the mirror has
-everything.
+The position is kept only in the state (core/cluster/mirror.py). After a failure on either side, following resumes from there,
+and records that end up in the log twice are skipped. Two entries are in flight at a time; further records wait in the stream.
+The record that fences the source is never applied: a mirror that reaches it has everything.
 
-If records come through another mirror of the same source (chained_feed.py), this mirror turns to the source itself when that
-one has no more: because it is away, does not follow, or has reached the fence.
+If records come through an intermediate mirror (chained_feed.py), this mirror falls back to the source when the intermediate one
+is unreachable, is not following, or has reached the fence.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from keelfs.metaserver.changelog.block import Damaged, inflate
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import new_source, switchover
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
-from keelfs.metaserver.mirror.site_loss import ANEW
+from keelfs.metaserver.mirror.site_loss import REBUILD_ADVICE
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
@@ -44,14 +43,14 @@ _Items = tuple[Item, ...]
 _log = get_logger(__name__)
 
 _MOVED: Final = "if the source has new addresses, run: keelfs mirror follow --source ADDRESSES"
-_AGAIN_S: Final = 0.5
-_HOPELESS_AGAIN_S: Final = 10.0
+_RETRY_S: Final = 0.5
+_NEEDS_COPY_RETRY_S: Final = 10.0
 _SILENT_MAX_S: Final = 10.0  # the source sends something every second
 #: How long to follow the source directly before trying the configured intermediate mirror again.
-ASIDE_S: Final = 600.0
+FALLBACK_S: Final = 600.0
 _ENTRY_BYTES: Final = 2 << 20
 _ENTRY_RECORDS: Final = 512
-_HOPELESS: Final = (grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
+_NEEDS_COPY_CODES: Final = (grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
 
 
 class _Halted(Exception):
@@ -67,8 +66,11 @@ class _Replaced(Exception):
 
 
 class SourceReport(NamedTuple):
-    """The source's latest status. `at_s` is monotonic. `trouble`: why no records arrive, empty if they do. `needs_copy`: the
-    source no longer has the next records, so this mirror needs a new copy of its state."""
+    """The source's latest status, received at the monotonic time `at_s`.
+
+    `trouble` is the reason why no records arrive, or empty. `needs_copy` means that the source no longer has the next records,
+    so this mirror needs a new copy of its state.
+    """
 
     index: int = 0  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     now_ns: int = 0
@@ -89,7 +91,8 @@ class Follower:
         self._clock = resources.clock
         self._leader = ""
         self.source_report = SourceReport()
-        self.has_other_history = False  # than the cluster at the source's addresses, until that sends records again
+        # Set if this mirror's history diverges from that of the cluster at the source's addresses, until records arrive again.
+        self.has_other_history = False
         self._followed_s = self._clock()  # when the source was last known to be reached, perhaps through another mirror
         self.replaced: Fence | None = None  # the record that fences the source: every earlier one is here
         self.proposing = asyncio.Lock()  # while it is held, the state does not change
@@ -98,9 +101,9 @@ class Follower:
         """Follow the source's leader at `address`: it has each record first, and a client here is waiting for them."""
         self._leader = address
 
-    def behind_ns(self, at: mirror.Mirror) -> int:
+    def behind_ns(self, position: mirror.Mirror) -> int:
         """How much older the state here is than the source's latest status."""
-        return max(self.source_report.now_ns - at.now_ns, 0) if self.source_report.index > at.index else 0
+        return max(self.source_report.now_ns - position.now_ns, 0) if self.source_report.index > position.index else 0
 
     @property
     def silent_s(self) -> float:
@@ -108,37 +111,37 @@ class Follower:
         return self._clock() - self._followed_s
 
     async def run(self) -> None:
-        turn = 0
-        while (at := mirror.find(self._txn)) is not None:
+        attempt = 0
+        while (position := mirror.find(self._txn)) is not None:
             if (pause := succession.pause(self._txn)) is not None:
                 await asyncio.sleep(await self._follow_successor(pause))
                 continue
-            addresses = [*(at.through.split(",") if at.through else ()), *at.source.split(",")]
-            address = self._leader or addresses[turn % len(addresses)]
-            turn += 1
-            wait_s = _AGAIN_S
+            addresses = [*(position.through.split(",") if position.through else ()), *position.source.split(",")]
+            address = self._leader or addresses[attempt % len(addresses)]
+            attempt += 1
+            wait_s = _RETRY_S
             try:
-                await self._follow(address, at)
-                turn = 0
+                await self._follow(address, position)
+                attempt = 0
                 continue
             except CallFailed as error:
                 self.has_other_history |= error.reason == "other-history"
-                needs_copy = error.code in _HOPELESS
+                needs_copy = error.code in _NEEDS_COPY_CODES
                 is_silent = error.code is grpc.StatusCode.UNAVAILABLE and not error.reason
-                advice = f"; {ANEW}" if needs_copy else f"; {_MOVED}" if is_silent else ""
-                self._trouble(f"{address}: {error}{advice}", needs_copy=needs_copy)
-                wait_s = _HOPELESS_AGAIN_S if needs_copy else _AGAIN_S
+                advice = f"; {REBUILD_ADVICE}" if needs_copy else f"; {_MOVED}" if is_silent else ""
+                self._report_error(f"{address}: {error}{advice}", needs_copy=needs_copy)
+                wait_s = _NEEDS_COPY_RETRY_S if needs_copy else _RETRY_S
             except _Halted as error:
                 if mirror.find(self._txn) is None:
                     return  # promoted meanwhile
-                self._trouble(str(error))
+                self._report_error(str(error))
                 _log.error("the mirror is halted", reason=str(error))
                 return
             except _Replaced as replaced:
                 self.replaced = replaced.fence
                 wait_s = await self._follow_successor(replaced.fence)
             except (ReplicationError, TimeoutError, Damaged, DecodeError, CorruptState, OSError) as error:
-                self._trouble(f"{address}: {str(error) or 'it has been silent for too long'}")
+                self._report_error(f"{address}: {str(error) or 'it has been silent for too long'}")
             self._leader = ""
             await asyncio.sleep(wait_s)
 
@@ -151,37 +154,41 @@ class Follower:
             elif isinstance(fence, Fence) and fence.store:
                 await self._take_over(fence)
             else:
-                self._trouble("the source accepts no writes, because this mirror is being promoted; finish the promotion")
+                self._report_error("the source accepts no writes, because this mirror is being promoted; finish the promotion")
         except FsError as error:
             needs_copy = error.errno == errno.ESTALE
-            self._trouble(f"{fence.source} is to replace the source, and cannot be followed: {error}", needs_copy=needs_copy)
-            return _HOPELESS_AGAIN_S if needs_copy else _AGAIN_S
+            self._report_error(
+                f"{fence.source} is to replace the source, and cannot be followed: {error}", needs_copy=needs_copy
+            )
+            return _NEEDS_COPY_RETRY_S if needs_copy else _RETRY_S
         except (CallFailed, ReplicationError, Damaged) as error:
-            self._trouble(f"{fence.source} has replaced the source, and cannot be followed yet: {error}")
-        return _AGAIN_S
+            self._report_error(f"{fence.source} has replaced the source, and cannot be followed yet: {error}")
+        return _RETRY_S
 
     async def _take_over(self, fence: Fence) -> None:
         try:
             await switchover.take_over(self._resources, self.proposing, fence)
         except (FsError, CallFailed, ReplicationError) as error:
             needs_copy = isinstance(error, FsError) and error.errno == errno.ESTALE
-            self._trouble(f"this mirror cannot take over from its source: {error}", needs_copy=needs_copy)
+            self._report_error(f"this mirror cannot take over from its source: {error}", needs_copy=needs_copy)
 
-    def _trouble(self, reason: str, *, needs_copy: bool = False) -> None:
+    def _report_error(self, reason: str, *, needs_copy: bool = False) -> None:
         if reason != self.source_report.trouble:
             _log.warning("the mirror does not follow its source", reason=reason)
         self.source_report = self.source_report._replace(trouble=reason, needs_copy=needs_copy)
 
-    async def _follow(self, address: str, at: mirror.Mirror) -> None:
+    async def _follow(self, address: str, position: mirror.Mirror) -> None:
         """Follow one node until another is preferred or the certificates change. Raises the exceptions that `run` handles."""
-        used = certificates(self._tls)
+        initial_certificates = certificates(self._tls)
         async with connected(address, self._tls) as channel:
-            request = changelog_pb2.FollowRequest(after=at.index, digest=at.digest)
-            until_s = self._clock() + ASIDE_S if at.through else math.inf
-            if address in at.through.split(","):
-                request.source_cluster, request.after_ns, until_s = at.cluster, at.now_ns, math.inf
+            request = changelog_pb2.FollowRequest(after=position.index, digest=position.digest)
+            until_s = self._clock() + FALLBACK_S if position.through else math.inf
+            if address in position.through.split(","):
+                request.source_cluster = position.cluster
+                request.after_ns = position.now_ns
+                until_s = math.inf
             stream = changelog_pb2_grpc.ChangelogStub(channel).Follow(request)
-            while self._leader in ("", address) and self._clock() < until_s and certificates(self._tls) is used:
+            while self._leader in ("", address) and self._clock() < until_s and certificates(self._tls) is initial_certificates:
                 async with asyncio.timeout(_SILENT_MAX_S):
                     batch = await stream.read()
                 if not isinstance(batch, changelog_pb2.Batch):
@@ -191,54 +198,58 @@ class Follower:
                 if not batch.trouble:
                     self._followed_s = self.source_report.at_s
                 if batch.last:
-                    await self._take(batch, at)
+                    await self._take(batch, position)
 
-    async def _take(self, batch: changelog_pb2.Batch, at: mirror.Mirror) -> None:
+    async def _take(self, batch: changelog_pb2.Batch, position: mirror.Mirror) -> None:
+        """Log and apply a batch of the source's records. Raises _Replaced at a fence, and _Halted if the mirror halts."""
         raw = inflate(batch.records, batch.size) if batch.deflated else batch.records
-        entries = grouped(self._txn, _mirrored(changelog_pb2.Records.FromString(raw).records, at))
-        following = next(entries, None)
-        while following is not None:
-            fence = _fence(following[0])
+        entries = grouped(self._txn, _mirrored(changelog_pb2.Records.FromString(raw).records, position))
+        next_entry = next(entries, None)
+        while next_entry is not None:
+            fence = _fence(next_entry[0])
             if fence is not None:
                 raise _Replaced(fence)
-            if self._pressure.overloaded:  # a full disk must not stop this: what the source frees is freed here too
+            # Wait for the store to catch up, but continue on a full disk, because the source's records may free space here too.
+            if self._pressure.overloaded:
                 with contextlib.suppress(StoreFull):
                     await self._pressure.below_limit()
             async with self.proposing:
-                following = await self._propose(following, entries)
-        now = mirror.find(self._txn)
-        if now is not None and now.halted:
-            raise _Halted(now.halted)
+                next_entry = await self._propose(next_entry, entries)
+        current = mirror.find(self._txn)
+        if current is not None and current.halted:
+            raise _Halted(current.halted)
 
     async def _propose(self, items: _Items, entries: Iterator[_Items]) -> _Items | None:
-        """Log and apply this entry and the following ones; each becomes durable while the one before is applied. Stops where
-        the caller must check something first, and returns the next entry."""
-        landing: asyncio.Future[Sequence[Result]] | None = None
-        following: _Items | None = items
-        while following is not None:
-            # Time 0: the state's own time applies, which is the source's.
-            payload = log_format.encode_payload(0, [(item, None, None) for item in following])
-            proposed: asyncio.Future[Sequence[Result]] = self._replicator.propose(payload, Proposal(0, following))
-            proposed.add_done_callback(_look)
-            if landing is not None:
-                _require(await landing)
-            landing = proposed
-            following = next(entries, None)
-            if self._pressure.overloaded or (following is not None and _fence(following[0]) is not None):
+        """Log and apply `items` and the following entries, writing each while the previous one is applied.
+
+        Stops before a fence or when the store is overloaded, and returns the first entry that was not proposed, if any.
+        """
+        in_flight: asyncio.Future[Sequence[Result]] | None = None
+        next_entry: _Items | None = items
+        while next_entry is not None:
+            # The entry gets time 0, so that the state keeps the source's time instead of this cluster's.
+            payload = log_format.encode_payload(0, [(item, None, None) for item in next_entry])
+            proposed: asyncio.Future[Sequence[Result]] = self._replicator.propose(payload, Proposal(0, next_entry))
+            proposed.add_done_callback(_retrieve_exception)
+            if in_flight is not None:
+                _raise_if_halted(await in_flight)
+            in_flight = proposed
+            next_entry = next(entries, None)
+            if self._pressure.overloaded or (next_entry is not None and _fence(next_entry[0]) is not None):
                 break
-        if landing is not None:
-            _require(await landing)
-        return following
+        if in_flight is not None:
+            _raise_if_halted(await in_flight)
+        return next_entry
 
 
-def _look(landed: asyncio.Future[Sequence[Result]]) -> None:
-    """Retrieve the exception of an entry that nothing awaits, because the one before it has failed."""
-    if not landed.cancelled():
-        landed.exception()
+def _retrieve_exception(proposal: asyncio.Future[Sequence[Result]]) -> None:
+    """Mark a proposal's exception as retrieved. Nothing awaits the proposal if the previous entry has failed."""
+    if not proposal.cancelled():
+        proposal.exception()
 
 
-def _require(results: Sequence[Result]) -> None:
-    """Check the results. Raises _Halted."""
+def _raise_if_halted(results: Sequence[Result]) -> None:
+    """Raise _Halted if any record was refused."""
     for result in results:
         if result.errno:
             raise _Halted(result.detail)
@@ -251,20 +262,20 @@ def _fence(item: Item) -> Fence | None:
     return first[0].op if first and isinstance(first[0].op, Fence) else None
 
 
-def _mirrored(records: Iterable[changelog_pb2.Record], at: mirror.Mirror) -> Iterator[MirrorRecord]:
+def _mirrored(records: Iterable[changelog_pb2.Record], position: mirror.Mirror) -> Iterator[MirrorRecord]:
     """The source's records in the form in which this mirror applies them. Consecutive empty records are merged into one."""
     empty: MirrorRecord | None = None
     for record in records:
         entry = log_format.decode_entry(record.index, record.payload)
         counters = tuple(record.counters)
-        taken = mirror.mine(at, MirrorRecord(record.previous, record.digest, record.payload, entry, counters))
-        if not taken.payload:
-            empty = replace(taken, previous=empty.previous) if empty is not None else taken
+        filtered = mirror.mine(position, MirrorRecord(record.previous, record.digest, record.payload, entry, counters))
+        if not filtered.payload:
+            empty = replace(filtered, previous=empty.previous) if empty is not None else filtered
             continue
         if empty is not None:
             yield empty
             empty = None
-        yield taken
+        yield filtered
     if empty is not None:
         yield empty
 

@@ -4,7 +4,7 @@ Reads of files are answered from the mirror's state. Everything else belongs to 
 open files. It is forwarded unchanged on a separate stream, under the client's own session.
 
     client --frame--> pass_on --+--> answered here: names, attributes, extents
-                                +--> the source --ServerFrame--> held back until this state has come as far --> client
+                                +--> the source --ServerFrame--> held back until this state has caught up --> client
 
 Rules
  - The session belongs to the source. So a change happens once, whatever fails in between, and the session continues after a
@@ -51,9 +51,9 @@ _PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_grant
 
 #: How long a read with strong consistency waits for the source's state.
 CONFIRM_S: Final = 10.0
-#: A source that is silent for so long is considered dead. It answers pings.
+#: A source that is silent for this long, despite pings, is considered dead.
 SILENT_MAX_S: Final = 10
-_OWN_ID: Final = 1 << 63  # IDs of requests that the client has not sent
+_OWN_ID: Final = 1 << 63  # the first ID for the mirror's own requests
 _HELD_BYTES_MAX: Final = 64 << 20
 
 AWAY: Final = Ending(End.UNAVAILABLE, "source-away", "the mirror has lost its source; resume the session")
@@ -68,8 +68,11 @@ class SourceAway(ReplicationError):
 
 
 class ForwardedSession:
-    """Implements Forwarded. `source` is the attached stream at the source; None: the source cannot be reached.
-    `ttl_s` is the session's time-to-live at the source."""
+    """Implements Forwarded for a mount at a mirror.
+
+    `source` is the attached stream at the source, or None if the source is unreachable. `ttl_s` is the session's time-to-live
+    at the source.
+    """
 
     def __init__(
         self,
@@ -87,18 +90,19 @@ class ForwardedSession:
         self.session: Final = session
         self.barrier: Final = self if strong else None
         self._settings_json = settings_json  # of the volume at the source
-        self._cluster = cluster  # as the source has named it
+        self._cluster = cluster  # the ID that the source reported
         self._ttl_s = ttl_s
         self._limited = limited
         self._source = source
         self._txn = txn
         self._interest = interest
-        self._reads: dict[int, tuple[str, int]] = {}  # forwarded, by ID: the kind, and the directory whose names it shows
+        # Forwarded reads, by request ID: the kind, and the directory that is listed or searched, if any.
+        self._reads: dict[int, tuple[str, int]] = {}
         self._stream: Stream | None = None
         self._held: deque[tuple[int, meta_pb2.ServerFrame]] = deque()
         self._held_bytes = 0
-        self._asking: list[Reached] = []
-        self._asked: dict[int, list[Reached]] = {}
+        self._new_waiters: list[Reached] = []
+        self._waiters_by_request: dict[int, list[Reached]] = {}
         self._own_ids = itertools.count(_OWN_ID)
         self._holds = SourceHolds()
         self._sent_s = 0.0
@@ -111,11 +115,12 @@ class ForwardedSession:
 
     @property
     def holds_back(self) -> bool:
-        """Whether answers are waiting for the state here."""
+        """Whether any answers are held back until this mirror catches up."""
         return bool(self._held)
 
     def amend(self, attached: meta_pb2.Attached) -> None:
-        # Its slice numbers come from the source, and the state here may lack their key.
+        # Use the source's encoding. The mount's slice numbers come from the source, and this mirror may not have their data key
+        # yet.
         attached.settings_json = with_encoding_of(self._settings_json, attached.settings_json)
         attached.ttl_ms, attached.limited = int(self._ttl_s * 1000), self._limited
         attached.source_cluster = self._cluster
@@ -129,11 +134,16 @@ class ForwardedSession:
     def leave(self) -> None:
         if self._source is not None:
             self._source.abort()
-        self._tell([reached for asked in (self._asking, *self._asked.values()) for reached in asked], SourceAway())
+        self._notify_waiters(
+            [reached for waiters in (self._new_waiters, *self._waiters_by_request.values()) for reached in waiters],
+            SourceAway(),
+        )
 
     # --- to the source ---
 
     def hear(self, frame: meta_pb2.ClientFrame) -> None:
+        # Forward a heartbeat. Reads are answered here, so the session of a mount that only reads would otherwise expire at the
+        # source.
         if asyncio.get_running_loop().time() - self._sent_s > self._ttl_s / 6:
             self._send(meta_pb2.ClientFrame(acked_seq=max(frame.acked_seq, self.session.acked_seq)))
 
@@ -141,37 +151,38 @@ class ForwardedSession:
         return False
 
     def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
-        here, expected = [], 0
+        local_requests, forwarded_count = [], 0
         # Only the source knows which removed files the session has open, so it decides on reads that the guard here refuses.
         guard = self._stream.guard if self._stream is not None and self._source is not None else None
-        there = meta_pb2.ClientFrame(
+        source_frame = meta_pb2.ClientFrame(
             acked_seq=frame.acked_seq, released=self._holds.release(frame.released), detach=frame.detach
         )
         for raw in requests:
             request = wire.decode_request(raw)
             kind = request.WhichOneof("op")
             if kind is None or (kind in HERE and (guard is None or guard.allows(request, kind))):
-                here.append(raw)
+                local_requests.append(raw)
             else:
-                there.requests.append(self._expect_read(request, kind) if kind in HERE else raw)
-                expected += 1
+                source_frame.requests.append(self._expect_read(request, kind) if kind in HERE else raw)
+                forwarded_count += 1
                 if self._source is not None and (kind in _OPENING or request.lookup.hold):
                     self._holds.opening_by_name(request.id)
             if kind == "open" and self._source is not None:
-                self._holds.opening(number := next(self._own_ids), request.open.ino)
-                opened = meta_pb2.Open(ino=request.open.ino, flags=request.open.flags, cred=request.open.cred)
-                there.requests.append(meta_pb2.Request(id=number, open=opened).SerializeToString())
+                request_id = next(self._own_ids)
+                self._holds.opening(request_id, request.open.ino)
+                open_request = meta_pb2.Open(ino=request.open.ino, flags=request.open.flags, cred=request.open.cred)
+                source_frame.requests.append(meta_pb2.Request(id=request_id, open=open_request).SerializeToString())
         if self._source is None:
             if frame.detach and self._stream is not None:
                 self._stream.end(DETACHED)  # the session expires at the source
-            return here
-        if there.requests or there.released or frame.detach:
+            return local_requests
+        if source_frame.requests or source_frame.released or frame.detach:
             if self._stream is not None:
-                self._stream.lane.suspend(count=expected)
-            self._send(there)
+                self._stream.lane.suspend(count=forwarded_count)
+            self._send(source_frame)
         if len(self._holds) > HELD_MAX:
             self._end(SLOW)
-        return here
+        return local_requests
 
     def _expect_read(self, request: meta_pb2.Request, kind: str) -> bytes:
         """Remember a read that the source will answer, for `_watch`. Returns the encoded request."""
@@ -186,22 +197,23 @@ class ForwardedSession:
             self._source.write(frame.SerializeToString())
 
     def wait(self, reached: Reached) -> None:
-        """Call `reached` when the state here has everything that the source has now, or with an error if that is not known in
-        time."""
-        self._asking.append(reached)
-        if len(self._asking) == 1:
-            asyncio.get_running_loop().call_soon(self._ask)
+        """Call `reached` when this mirror has caught up with the source's current state, or with an error after CONFIRM_S."""
+        self._new_waiters.append(reached)
+        if len(self._new_waiters) == 1:
+            asyncio.get_running_loop().call_soon(self._send_confirm)
 
-    def _ask(self) -> None:
+    def _send_confirm(self) -> None:
         """Send one request for all waiters."""
-        number = next(self._own_ids)
-        self._asked[number], self._asking = self._asking, []
+        request_id = next(self._own_ids)
+        self._waiters_by_request[request_id], self._new_waiters = self._new_waiters, []
         if self._source is not None:
-            request = meta_pb2.Request(id=number, confirm=meta_pb2.Confirm())
+            request = meta_pb2.Request(id=request_id, confirm=meta_pb2.Confirm())
             self._source.write(meta_pb2.ClientFrame(requests=[request.SerializeToString()]).SerializeToString())
-        asyncio.get_running_loop().call_later(CONFIRM_S, lambda: self._tell(self._asked.pop(number, ()), SourceAway()))
+        asyncio.get_running_loop().call_later(
+            CONFIRM_S, lambda: self._notify_waiters(self._waiters_by_request.pop(request_id, ()), SourceAway())
+        )
 
-    def _tell(self, waiting: Sequence[Reached], error: ReplicationError | None) -> None:
+    def _notify_waiters(self, waiting: Sequence[Reached], error: ReplicationError | None) -> None:
         for reached in waiting:
             reached(error)
 
@@ -209,8 +221,10 @@ class ForwardedSession:
 
     def frame(self, frame: meta_pb2.ServerFrame) -> None:
         released = [ino for response in frame.responses for ino in self._holds.answered(response)]
-        for at in range(0, len(released), wire.RELEASED_MAX):
-            self._send(meta_pb2.ClientFrame(released=released[at : at + wire.RELEASED_MAX]))
+        for start in range(0, len(released), wire.RELEASED_MAX):
+            self._send(meta_pb2.ClientFrame(released=released[start : start + wire.RELEASED_MAX]))
+        # Hold the frame until this mirror has applied its index. Otherwise the mount's next read, which is answered here, could
+        # miss its own change.
         self._held.append((frame.index, frame))
         self._held_bytes += frame.ByteSize()
         self.release()
@@ -223,7 +237,7 @@ class ForwardedSession:
         self._end(ending_of(ended))
 
     def look(self) -> None:
-        """Ping a silent source, and give it up if it does not answer. Called once a second."""
+        """Ping a silent source, and disconnect if it does not answer. Called once a second."""
         if self._source is None:
             return
         self._silent_s = 0 if self._source.received != self._received else self._silent_s + 1
@@ -240,15 +254,15 @@ class ForwardedSession:
             self._stream.end(ending)
 
     def release(self) -> None:
-        """Deliver the answers that the state here has caught up with."""
-        at = mirror.find(self._txn) if self._held else None
-        arrived = at.index if at is not None else 0
-        while self._held and self._held[0][0] <= arrived:
+        """Deliver the held frames whose index this mirror has applied."""
+        position = mirror.find(self._txn) if self._held else None
+        applied_index = position.index if position is not None else 0
+        while self._held and self._held[0][0] <= applied_index:
             _, frame = self._held.popleft()
             self._held_bytes -= frame.ByteSize()
-            self._give(frame)
+            self._deliver(frame)
 
-    def _give(self, frame: meta_pb2.ServerFrame) -> None:
+    def _deliver(self, frame: meta_pb2.ServerFrame) -> None:
         stream = self._stream
         if stream is None or stream.ending is not None:
             return
@@ -260,8 +274,8 @@ class ForwardedSession:
                     self._watch(stream, response, *self._reads.pop(response.id))
                 stream.frame.responses.append(response)
                 stream.account(response.ByteSize())
-            elif response.id in self._asked:
-                self._tell(self._asked.pop(response.id), None)
+            elif response.id in self._waiters_by_request:
+                self._notify_waiters(self._waiters_by_request.pop(response.id), None)
         for notification in frame.notifications:
             if notification.WhichOneof("what") in _PASSED_ON:
                 stream.frame.notifications.append(notification)

@@ -1,9 +1,9 @@
-"""Connects mounts at a mirror to the source, and serves them alone while the source is away.
+"""Connects mounts at a mirror to the source, and serves them locally while the source is unreachable.
 
 consistency  source     the mount
 local        -          reads; its session exists only on this node, and changes are refused with EROFS
-others       answers    has a session of the source (forwarded_session.py)
-others       is away    existing mounts can read, and their changes wait; new ones are treated as local until the source is back
+others       is up      has a session of the source (forwarded_session.py)
+others       is down    existing mounts can read, and their changes wait; new ones are treated as local until the source is back
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from keelfs.protos.meta_pb2 import End
 _log = get_logger(__name__)
 
 _ATTACH_S: Final = 3.0  # an election at the source takes a second; clients wait for 5
-_AGAIN_S: Final = 0.2
-_LOOK_S: Final = 1.0
+_RETRY_S: Final = 0.2
+_CHECK_INTERVAL_S: Final = 1.0
 _RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to its source with renewed certificates")
 
 
@@ -52,7 +52,7 @@ class ForwardedSessions:
     def __init__(
         self,
         resources: ServerResources,
-        at: mirror.Mirror,
+        position: mirror.Mirror,
         sessions: Sessions,
         interest: CacheInterest,
         follower: Follower,
@@ -61,14 +61,14 @@ class ForwardedSessions:
         self._txn = resources.store
         self._sessions = sessions
         self._interest = interest
-        self._source = OtherCluster(at.source, resources.config.tls)
-        self._is_direct = not at.through
+        self._source = OtherCluster(position.source, resources.config.tls)
+        self._is_direct = not position.through
         self._follower = follower
         self._reports = reports
         self._clock = resources.clock
         self._forwarded_sessions: set[ForwardedSession] = set()
         self._stand_ins: set[int] = set()  # local sessions that should be forwarded
-        self._due = False
+        self._is_release_due = False
         self._credentials = self._source.credentials()
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> ForwardedSession | None:
@@ -76,16 +76,16 @@ class ForwardedSessions:
             return None
         strong = attach.consistency == meta_pb2.STRONG
         volume, identity = permit.subtree.volume, permit.caller.identity
-        found = await self._reach(attach, permit)
-        if found is None:
-            kept = self._kept(attach, volume)
-            if kept is None or kept.identity != identity:
+        attachment = await self._attach_at_source(attach, permit)
+        if attachment is None:
+            session = self._mirrored_session(attach, volume)
+            if session is None or session.identity != identity:
                 return None
             forwarded = ForwardedSession(
-                self._txn, self._interest, kept, None, strong=strong, ttl_s=self._sessions.ttl_s, limited=False
+                self._txn, self._interest, session, None, strong=strong, ttl_s=self._sessions.ttl_s, limited=False
             )
         else:
-            source, attached = found
+            source, attached = attachment
             record = SessionRecord(attached.session, volume, Ino(attached.root), attached.secret, attach.client, 0, 0, identity)
             forwarded = ForwardedSession(
                 self._txn,
@@ -106,7 +106,7 @@ class ForwardedSessions:
             self._stand_ins.add(session.id)
 
     def reattached(self, session: int) -> None:
-        """Do nothing: a mirror keeps no ending for a session."""
+        """Do nothing, because a mirror does not track reattaching sessions."""
 
     def left(self, forwarded: Forwarded) -> None:
         self._forwarded_sessions -= {forwarded}
@@ -114,20 +114,20 @@ class ForwardedSessions:
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Release answers that waited for this state, after all observers have seen the entry."""
-        if not self._due and any(forwarded.holds_back for forwarded in self._forwarded_sessions):
-            self._due = True
+        if not self._is_release_due and any(forwarded.holds_back for forwarded in self._forwarded_sessions):
+            self._is_release_due = True
             asyncio.get_running_loop().call_soon(self._release)
 
     def _release(self) -> None:
-        self._due = False
+        self._is_release_due = False
         for forwarded in tuple(self._forwarded_sessions):
             forwarded.release()
 
     async def run(self) -> None:
-        """End the streams and sessions that were opened without the source once it is back, so that clients attach again."""
+        """Monitor the source. When it is reachable again, make the clients that attached without it attach again."""
         while True:
-            await asyncio.sleep(_LOOK_S)
-            self._follow_renewal()
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+            self._check_certificates()
             for forwarded in tuple(self._forwarded_sessions):
                 forwarded.look()
             if not self._is_reachable():
@@ -148,10 +148,10 @@ class ForwardedSessions:
 
     # --- internals ---
 
-    def _follow_renewal(self) -> None:
-        """End the forwarded streams after a renewal: they must not outlast the certificates that they were made with."""
-        before, self._credentials = self._credentials, self._source.credentials()
-        if before != self._credentials:
+    def _check_certificates(self) -> None:
+        """End the forwarded streams if the certificates were renewed. A stream must not outlive its certificate."""
+        previous, self._credentials = self._credentials, self._source.credentials()
+        if previous != self._credentials:
             for forwarded in tuple(self._forwarded_sessions):
                 if forwarded.session.stream is not None:
                     forwarded.session.stream.end(_RENEWED)
@@ -159,15 +159,15 @@ class ForwardedSessions:
     def _is_reachable(self) -> bool:
         return not (self._follower.source_report.trouble if self._is_direct else self._reports.trouble)
 
-    def _kept(self, attach: meta_pb2.Attach, volume: int) -> LiveSession | None:
-        """A mount's session at the source, as recorded in the state here."""
+    def _mirrored_session(self, attach: meta_pb2.Attach, volume: int) -> LiveSession | None:
+        """Look up the mount's session at the source in the mirrored state. None unless its volume and secret match."""
         record = reads.session(self._txn, attach.session) if attach.session else None
         if record is None or record.volume != volume or not hmac.compare_digest(record.secret, attach.secret):
             return None
         return LiveSession(record, self._clock(), awaited=False)
 
-    async def _reach(self, attach: meta_pb2.Attach, permit: Permit) -> tuple[ClientStream, meta_pb2.Attached] | None:
-        """Attach at the source's leader. Returns None if the source has no leader or is away. Raises AttachRefused."""
+    async def _attach_at_source(self, attach: meta_pb2.Attach, permit: Permit) -> tuple[ClientStream, meta_pb2.Attached] | None:
+        """Attach at the source's leader. Returns None if the source has no leader or is down. Raises AttachRefused."""
         relayed = meta_pb2.Attach()
         relayed.CopyFrom(attach)
         relayed.relayed, relayed.token = True, ""
@@ -175,23 +175,23 @@ class ForwardedSessions:
         client.identity, client.address = permit.caller.identity, permit.caller.address
         client.grant_json, client.issuer = grants.encode(permit.grant), permit.caller.issuer
         client.token_id = permit.caller.token_id
-        why = "it does not answer in time"
+        reason = "it does not answer in time"
         try:
             async with asyncio.timeout(_ATTACH_S if self._is_reachable() else _ATTACH_S / 3):
                 while True:
                     for node in sorted(self._source.source.split(","), key=lambda node: node != self._source.leader):
                         try:
-                            found = await self._source.attach(node, relayed)
+                            attachment = await self._source.attach(node, relayed)
                             if self._is_direct:
                                 self._follower.prefer(self._source.leader)
-                            return found
+                            return attachment
                         except CallFailed as error:
-                            why = str(error)
+                            reason = str(error)
                         except Disconnected as ended:
-                            why = str(ended)
+                            reason = str(ended)
                             if ended.end is not None and ended.end.code != End.UNAVAILABLE:
                                 raise AttachRefused(ending_of(ended)) from ended
-                    await asyncio.sleep(_AGAIN_S)
+                    await asyncio.sleep(_RETRY_S)
         except TimeoutError:
-            _log.warning("cannot open a session at the source for a mount", client=attach.client, reason=why)
+            _log.warning("cannot open a session at the source for a mount", client=attach.client, reason=reason)
         return None

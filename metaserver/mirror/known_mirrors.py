@@ -1,13 +1,13 @@
-"""The mirrors of this cluster, as its leader knows them: how far each has come, and which deleted data must be kept for it.
+"""Tracks this cluster's mirrors at its leader: the progress of each, and which deleted data must be kept for it.
 
 Each mirror reports once a second up to which index it has everything. The reports are kept in memory. They are written to the
 state (core/cluster/positions.py) when a mirror is new or its holdings change, and otherwise every NOTE_S if anything else was
-logged meanwhile. So a mirror adds almost nothing to the log. A new leader's knowledge may be that much older, so it keeps
-slightly more data.
+logged meanwhile. So a mirror adds almost nothing to the log. A new leader may start from positions that are NOTE_S old, and
+then keeps slightly more data.
 
-Objects that the slowest mirror may still need are not handed out for deletion. When a mirror is further behind than the
-limit, silent or not, its retention lapses until it has caught up. None lapses in the first moments of a leadership, so
-that mirrors can report after the source itself was away.
+Objects that the slowest mirror may still need are not assigned for deletion. When a mirror lags by more than the retention
+time, whether or not it still reports, its retention lapses until it has caught up. No retention lapses at the start of a
+leadership, so that mirrors have time to report after an outage of the source.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _TROUBLE_CHARS_MAX: Final = 500
 
 
 class _LastReport(NamedTuple):
-    """The last report of a mirror. `has_ns`: it no longer needs objects queued for deletion up to then."""
+    """A mirror's last report. The mirror no longer needs objects that were queued for deletion up to the time `has_ns`."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     has_ns: int
@@ -47,8 +47,11 @@ class _LastReport(NamedTuple):
 
 
 class MirrorProgress(NamedTuple):
-    """A mirror. `silent_s`: seconds since its last report; None: no report in this leadership. `through`: the address of the
-    mirror from which it gets its records; empty if it gets them from here or has not reported yet."""
+    """The progress of one mirror.
+
+    `silent_s` is the time since its last report, or None if it has not reported to this leader. `through` is the address of the
+    intermediate mirror that it follows, or empty if it follows this cluster directly or has not reported yet.
+    """
 
     cluster: str
     source: str
@@ -74,8 +77,9 @@ class Mirrors:
         self._last_reports: dict[str, _LastReport] = {}
         self._began_s = self._clock()
         self._complete_s: dict[str, float] = {}  # when a mirror last reported that it has everything
-        self._changes = 0  # entries of this leadership other than notes
-        self._noted: dict[str, tuple[float, int]] = {}  # when, and after how many changes; -1: it lacked some
+        self._changes = 0  # entries in this leadership, not counting NoteMirror
+        # For each mirror, the time of its last logged position and `_changes` at that time, or -1 if the mirror was behind.
+        self._noted: dict[str, tuple[float, int]] = {}
         self._late_since: dict[str, float] = {}
         self._lapsed: set[str] = set()
 
@@ -98,26 +102,24 @@ class Mirrors:
         held: Holdings = NOTHING,
         trouble: str = "",
     ) -> bool:
-        """Handle a mirror's report that it has everything up to `index`, which has the timestamp `now_ns`. Returns whether its
-        position counts. Raises ReplicationError, FsError."""
+        """Handle a mirror's report that it has everything up to `index`, whose timestamp is `now_ns`.
+
+        Returns False if the mirror's retention has lapsed. Raises ReplicationError, FsError.
+        """
         positions.check(cluster, source, node, held)
         complete = index >= self._last_record()
         # Several entries may have the same timestamp, and the mirror may have only the first of them.
         has_ns = machine.last_time(self._txn) if complete else now_ns - 1
-        # During its first copy, a mirror reports metadata only.
+        # The index can go backwards, because during its first data copy a mirror reports only the progress of its metadata.
         if cluster in self._last_reports and index < self._last_reports[cluster].index:
             self._complete_s.pop(cluster, None)
         self._last_reports[cluster] = _LastReport(index, has_ns, self._clock(), through, trouble[:_TROUBLE_CHARS_MAX])
         if complete:
             self._complete_s[cluster] = self._clock()
-        position = next((one for one in positions.all_positions(self._txn) if one.cluster == cluster), None)
-        at_s, changes = self._noted.get(cluster, (-NOTE_S, -1))
-        due = (
-            index > position.index and changes != self._changes and self._clock() - at_s >= NOTE_S
-            if position is not None
-            else True
-        )
-        if position is None or (position.source, position.node, position.holdings) != (source, node, held) or due:
+        position = next((stored for stored in positions.all_positions(self._txn) if stored.cluster == cluster), None)
+        noted_s, changes = self._noted.get(cluster, (-NOTE_S, -1))
+        is_due = position is None or (index > position.index and changes != self._changes and self._clock() - noted_s >= NOTE_S)
+        if position is None or (position.source, position.node, position.holdings) != (source, node, held) or is_due:
             self._noted[cluster] = (self._clock(), self._changes if complete else -1)
             note = ops.NoteMirror(cluster, source, index, now_ns, node, *held)
             result = await self._writes.call(note, can_wait=position is not None)
@@ -139,31 +141,31 @@ class Mirrors:
     def progress(self) -> Iterator[MirrorProgress]:
         """Every mirror with its latest known position."""
         for position in positions.all_positions(self._txn):
-            known = _noted(position)._replace(lapsed=position.cluster in self._lapsed)
+            progress = _progress_from_state(position)._replace(lapsed=position.cluster in self._lapsed)
             if (last := self._last_reports.get(position.cluster)) is not None:
                 silent_s = self._clock() - last.at_s
-                known = known._replace(index=last.index, has_ns=last.has_ns, silent_s=silent_s, through=last.through)
-            yield known
+                progress = progress._replace(index=last.index, has_ns=last.has_ns, silent_s=silent_s, through=last.through)
+            yield progress
 
     def described(self) -> Iterator[changelog_pb2.KnownMirror]:
-        """Every mirror, for operators."""
+        """Yield the status of each mirror, for operators."""
         now_s = self._clock()
-        for known in self.progress():
-            told = _described(self._txn, known, self._last_record())
-            if told.has_reported:
-                told.trouble = self._last_reports[known.cluster].trouble
+        for progress in self.progress():
+            message = _to_message(self._txn, progress, self._last_record())
+            if message.has_reported:
+                message.trouble = self._last_reports[progress.cluster].trouble
             else:
-                told.silent_ms = int((now_s - self._began_s) * 1000)
-                if not told.announced:  # it may have been gone since the report that was logged
-                    told.lag_ms = max(told.lag_ms, (self._writes.now_ns - known.has_ns) // 1_000_000)
-            if known.cluster in self._complete_s:  # the idle time before the first change that it lacks is no lag
-                told.lag_ms = min(told.lag_ms, int((now_s - self._complete_s[known.cluster]) * 1000))
-            told.lacks.update(_lacks(self._txn, known))
-            yield told
+                message.silent_ms = int((now_s - self._began_s) * 1000)
+                if not message.announced:  # the mirror may have been down since its last logged report
+                    message.lag_ms = max(message.lag_ms, (self._writes.now_ns - progress.has_ns) // 1_000_000)
+            if progress.cluster in self._complete_s:  # idle time before the first missing change does not count as lag
+                message.lag_ms = min(message.lag_ms, int((now_s - self._complete_s[progress.cluster]) * 1000))
+            message.lacks.update(_lacks(self._txn, progress))
+            yield message
 
     def needed_ns(self) -> int | None:
         """The latest log timestamp up to which slices queued for deletion may be deleted; None: no limit."""
-        return min((one.has_ns for one in self.progress() if not one.lapsed), default=None)
+        return min((progress.has_ns for progress in self.progress() if not progress.lapsed), default=None)
 
     @property
     def lapsed(self) -> list[str]:
@@ -171,9 +173,9 @@ class Mirrors:
         return sorted(self._lapsed)
 
     def look(self) -> None:
-        """Update whose retention has lapsed."""
+        """Update the set of mirrors whose retention has lapsed. Call this regularly."""
         newest_ns, now_s = machine.last_time(self._txn), self._clock()
-        late = {one.cluster: one for one in self.progress() if newest_ns - one.has_ns > self._retention_ns}
+        late = {progress.cluster: progress for progress in self.progress() if newest_ns - progress.has_ns > self._retention_ns}
         self._late_since = {cluster: self._late_since.get(cluster, now_s) for cluster in late}
         lapsed = {cluster for cluster, since_s in self._late_since.items() if now_s - since_s >= self._grace_s}
         for cluster in lapsed - self._lapsed:
@@ -189,40 +191,40 @@ class Mirrors:
 
 
 def described_from_state(txn: ReadTxn, newest: int) -> Iterator[changelog_pb2.KnownMirror]:
-    """Like `Mirrors.described`, on a node that does not lead. `newest`: the index of its newest record."""
-    return (_described(txn, _noted(position), newest) for position in positions.all_positions(txn))
+    """Yield the status of each mirror from the state alone, for a follower. `newest` is the index of its newest record."""
+    return (_to_message(txn, _progress_from_state(position), newest) for position in positions.all_positions(txn))
 
 
-def _noted(position: MirrorPosition) -> MirrorProgress:
+def _progress_from_state(position: MirrorPosition) -> MirrorProgress:
     return MirrorProgress(
         position.cluster, position.source, position.index, position.now_ns - 1, None, False, holdings=position.holdings
     )
 
 
-def _described(txn: ReadTxn, known: MirrorProgress, newest: int) -> changelog_pb2.KnownMirror:
-    behind, held = max(newest - known.index, 0), known.holdings
+def _to_message(txn: ReadTxn, progress: MirrorProgress, newest: int) -> changelog_pb2.KnownMirror:
+    behind, holdings = max(newest - progress.index, 0), progress.holdings
     return changelog_pb2.KnownMirror(
-        cluster=known.cluster,
-        admins=known.source,
-        index=known.index,
+        cluster=progress.cluster,
+        admins=progress.source,
+        index=progress.index,
         behind=behind,
-        lag_ms=max(machine.last_time(txn) - known.has_ns, 0) // 1_000_000 if behind else 0,
-        silent_ms=int((known.silent_s or 0) * 1000),
-        has_reported=known.silent_s is not None,
-        through=known.through,
-        lapsed=known.lapsed,
-        site=held.site or known.cluster,
-        announced=held.announced,
-        in_part=held.in_part,
-        own_store=held.own_store,
-        covers=held.covers,
+        lag_ms=max(machine.last_time(txn) - progress.has_ns, 0) // 1_000_000 if behind else 0,
+        silent_ms=int((progress.silent_s or 0) * 1000),
+        has_reported=progress.silent_s is not None,
+        through=progress.through,
+        lapsed=progress.lapsed,
+        site=holdings.site or progress.cluster,
+        announced=holdings.announced,
+        in_part=holdings.in_part,
+        own_store=holdings.own_store,
+        covers=holdings.covers,
     )
 
 
-def _lacks(txn: ReadTxn, known: MirrorProgress) -> Iterator[tuple[str, str]]:
-    """The volumes that a mirror copies, and of which it lacks more than the latest changes, each with what it lacks."""
-    covers, incomplete = set(known.holdings.covers), set(known.holdings.incomplete)
-    arriving = {volume for volume, move in moves.all_moves(txn) if move.arrived_ns > known.has_ns} if covers else set()
+def _lacks(txn: ReadTxn, progress: MirrorProgress) -> Iterator[tuple[str, str]]:
+    """Yield (volume name, description) for each copied volume of which the mirror lacks more than the latest changes."""
+    covers, incomplete = set(progress.holdings.covers), set(progress.holdings.incomplete)
+    arriving = {volume for volume, move in moves.all_moves(txn) if move.arrived_ns > progress.has_ns} if covers else set()
     for volume in reads.volumes(txn) if covers else ():
         if not volume.is_live or not covers & {positions.ALL, volume.name}:
             continue

@@ -1,4 +1,4 @@
-"""Takes the reads of a mirror's local sessions to the source's use map, as part of the progress reports."""
+"""Forwards the file reads of a mirror's local sessions to the source's use map, as part of the progress reports."""
 
 from __future__ import annotations
 
@@ -22,23 +22,24 @@ class LocalUses:
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
-        self._waiting: dict[int, NumberSet] = {}  # by volume, in the order of their turns
+        self._waiting: dict[int, NumberSet] = {}  # by volume, in round-robin order
 
     def add(self, volume: int, inodes: Sequence[int]) -> Result:
-        """Accept a client's report. Raises FsError, after which the client repeats it."""
+        """Queue the reads that a client reports. Raises FsError, in which case the client reports them again."""
         try:
-            new = UseMap(self._resources.store, volume).unrecorded(inodes, self._resources.time.wall_ns())
+            unrecorded = UseMap(self._resources.store, volume).unrecorded(inodes, self._resources.time.wall_ns())
         except CorruptState as damage:
             raise FsError(errno.EIO, "the mirror's metadata is damaged; run `keelfs fsck`") from damage
-        if new and not all(map(self._waiting.setdefault(volume, NumberSet()).add, new)):
+        if unrecorded and not all(map(self._waiting.setdefault(volume, NumberSet()).add, unrecorded)):
             raise FsError(errno.EAGAIN, "too many reads are waiting for the source of this mirror")
         return Result()
 
     def fill(self, request: changelog_pb2.ReportRequest) -> None:
-        """Put some reads of the next volume into a report."""
+        """Add up to READS_MAX reads of the next volume to a report."""
         if self._waiting:
             request.used_volume = volume = next(iter(self._waiting))
-            self._waiting[volume] = inodes = self._waiting.pop(volume)
+            inodes = self._waiting.pop(volume)
+            self._waiting[volume] = inodes  # moves the volume to the end
             request.used.extend(islice(inodes, READS_MAX))
 
     def recorded(self, request: changelog_pb2.ReportRequest) -> None:
@@ -52,7 +53,7 @@ class LocalUses:
 async def record(txn: ReadTxn, writes: Writes, request: changelog_pb2.ReportRequest) -> bool:
     """Record the reads of a report at the source. False if the mirror has to send them again. Raises ReplicationError."""
     try:
-        new = UseMap(txn, request.used_volume).unrecorded(request.used[:READS_MAX], writes.wall_ns)
-        return not new or not (await writes.call(NoteReads((), 0, new))).errno
+        unrecorded = UseMap(txn, request.used_volume).unrecorded(request.used[:READS_MAX], writes.wall_ns)
+        return not unrecorded or not (await writes.call(NoteReads((), 0, unrecorded))).errno
     except (CorruptState, VolumeFrozen):
         return False

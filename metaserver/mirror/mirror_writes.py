@@ -1,4 +1,4 @@
-"""The write queue of a mirror. It logs only the end of the mirroring, and refuses the rest with EROFS."""
+"""The write queue of a mirror. It logs only EndMirror, and refuses all other operations with EROFS."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from keelfs.metaserver.resources import ServerResources
 
 
 class MirrorWrites(Writes):
-    """A mirror's write queue, which refuses with `why_not`. The changes of mounts go to the source (forwarded_session.py)."""
+    """Refuses changes with `reason`. The changes of mounts go to the source instead (forwarded_session.py)."""
 
-    def __init__(self, resources: ServerResources, why_not: str) -> None:
+    def __init__(self, resources: ServerResources, reason: str) -> None:
         super().__init__(resources.replicator, resources.store, resources.time.steady_ns)
-        self._refusal = Result(errno.EROFS, why_not)
+        self._refusal = Result(errno.EROFS, reason)
 
     def submit(self, item: Item, request: bytes | None, done: Done, volume: int = CLUSTER, *, overtakes: bool = False) -> None:
         if type(item.op) is ops.EndMirror:

@@ -19,7 +19,7 @@ from keelfs.core.entry import EndMirror, Item, MirrorRecord, MirrorSource, Op, T
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.mirror.other_cluster import OtherCluster, connected
-from keelfs.metaserver.mirror.site_loss import ANEW
+from keelfs.metaserver.mirror.site_loss import REBUILD_ADVICE
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
@@ -35,42 +35,47 @@ async def is_at(resources: ServerResources, cluster: str, addresses: str) -> boo
 
 
 async def relocate(resources: ServerResources, cluster: str, addresses: str) -> None:
-    """Record new addresses of the source, which has this id. A new leadership then uses them. Raises FsError,
-    ReplicationError."""
+    """Record new addresses for the source `cluster`, which restarts the leadership. Raises FsError, ReplicationError."""
     positions.check(cluster, addresses)
     await _propose(resources, [MirrorSource(cluster, addresses)], advice="try again")
     _log.info("the source has new addresses", source=addresses)
 
 
 async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str) -> int:
-    """Follow the cluster whose nodes are at `source` from now on, and return the index at which this begins. `proposing` keeps
-    out the old source's records. Raises FsError (ESTALE: the new owner lacks records that are here), CallFailed,
-    ReplicationError, Damaged."""
+    """Switch this mirror to the cluster at the addresses `source`, and return the index of that cluster's promotion.
+
+    Holds `proposing`, so that no records of the old source are logged meanwhile. Raises CallFailed, ReplicationError, Damaged
+    and FsError. ESTALE means that this mirror must be rebuilt, for example because it has records that the new owner lacks.
+    """
     async with proposing:
-        at = mirror.find(resources.store)
-        if at is None:
+        position = mirror.find(resources.store)
+        if position is None:
             raise FsError(errno.EINVAL, "this cluster is not a mirror")
         async with aclosing(OtherCluster(source, resources.config.tls)) as other:
             await other.call("Status", changelog_pb2.MirrorStatusRequest())  # finds the leader: another node may be behind
-            owner = await other.call("Standing", changelog_pb2.StandingRequest(cluster=at.cluster))
+            owner = await other.call("Standing", changelog_pb2.StandingRequest(cluster=position.cluster))
         if owner.epoch <= succession.epoch(resources.store):
-            raise FsError(errno.EINVAL, f"the cluster at {source} has not replaced cluster {at.cluster}, whose state is here")
-        if at.index > owner.index:
-            text = f"this mirror has records up to source index {at.index}, but the new owner started from {owner.index}"
-            raise FsError(errno.ESTALE, f"{text}: {ANEW}")
+            raise FsError(
+                errno.EINVAL, f"the cluster at {source} has not replaced cluster {position.cluster}, whose state is here"
+            )
+        if position.index > owner.index:
+            text = f"this mirror has records up to source index {position.index}, but the new owner started from {owner.index}"
+            raise FsError(errno.ESTALE, f"{text}: {REBUILD_ADVICE}")
         async with connected(other.leader, resources.config.tls) as channel:
             stub = changelog_pb2_grpc.ChangelogStub(channel)
-            has_all = at.index == owner.index or succession.pause(resources.store) is not None
-            start = owner.at - 1 if has_all else await _find(stub, at.index, owner.at)
+            has_all = position.index == owner.index or succession.pause(resources.store) is not None
+            start = owner.at - 1 if has_all else await _find_start(stub, position.index, owner.at)
             async for record in _records(stub, start):
                 ops = [item.op for item in log_format.decode_entry(record.index, record.payload).items]
                 if record.index < owner.at:
-                    here = mirror.find(resources.store)
-                    missing = [mirror.mine(here, op) for op in ops if type(op) is MirrorRecord and here and _lacks(here, op)]
+                    current = mirror.find(resources.store)
+                    missing = [
+                        mirror.mine(current, op) for op in ops if type(op) is MirrorRecord and current and _lacks(current, op)
+                    ]
                     await _propose(resources, missing)
                     continue
                 if record.index > owner.at or len(ops) != 1 or type(ops[0]) is not EndMirror:
-                    raise FsError(errno.ESTALE, f"the new owner no longer knows how it was promoted: {ANEW}")
+                    raise FsError(errno.ESTALE, f"the new owner no longer knows how it was promoted: {REBUILD_ADVICE}")
                 entry = log_format.decode_entry(record.index, record.payload)
                 await _propose(resources, [TurnMirror(owner.cluster, owner.admins, record.digest, record.payload, entry)])
                 _log.warning("this mirror follows the new owner", owner=owner.cluster, at=owner.admins, index=record.index)
@@ -78,12 +83,12 @@ async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str)
     raise FsError(errno.EAGAIN, "the new owner stopped sending changes; try again")
 
 
-def _lacks(at: mirror.Mirror, record: MirrorRecord) -> bool:
-    """Whether a record is newer than the mirror's state. Those of an earlier source can have any index."""
-    return record.entry.index > at.index and record.entry.now_ns >= at.now_ns
+def _lacks(position: mirror.Mirror, record: MirrorRecord) -> bool:
+    """Whether a record is newer than the mirror's state. Also compares times, as an earlier source's indexes are unrelated."""
+    return record.entry.index > position.index and record.entry.now_ns >= position.now_ns
 
 
-async def _propose(resources: ServerResources, ops: list[Any], advice: str = ANEW) -> None:
+async def _propose(resources: ServerResources, ops: list[Any], advice: str = REBUILD_ADVICE) -> None:
     """Log and apply operations. Raises FsError, ReplicationError."""
     if not ops:
         return
@@ -95,7 +100,7 @@ async def _propose(resources: ServerResources, ops: list[Any], advice: str = ANE
 
 
 async def _records(stub: Any, after: int) -> AsyncIterator[changelog_pb2.Record]:
-    """The records after `after`, without end."""
+    """Yield the records after the index `after`, waiting for new ones indefinitely."""
     stream = stub.Follow(changelog_pb2.FollowRequest(after=after))
     try:
         async for batch in stream:
@@ -107,27 +112,27 @@ async def _records(stub: Any, after: int) -> AsyncIterator[changelog_pb2.Record]
         stream.cancel()
 
 
-async def _find(stub: Any, index: int, promoted: int) -> int:
-    """Find the new owner's own record after which it has the source's records that follow `index`."""
+async def _find_start(stub: Any, index: int, promoted: int) -> int:
+    """Binary search the new owner's changelog for the index after which it has the old source's records beyond `index`."""
     first: int = (await stub.Stat(changelog_pb2.StatRequest())).first
     low, high = max(first - 1, 0), promoted - 1
     while low < high:
         middle = (low + high) // 2
-        if await _newest(stub, middle) > index:
+        if await _source_index_after(stub, middle) > index:
             high = middle
         else:
             low = middle + 1
     return low
 
 
-async def _newest(stub: Any, after: int) -> int:
-    """The source's index that the new owner had reached with its next record."""
+async def _source_index_after(stub: Any, after: int) -> int:
+    """Return the highest source index in the new owner's first record after `after`, or 2**63 if that record has none."""
     records = _records(stub, after)
     try:
         async for record in records:
             ops: list[Op] = [item.op for item in log_format.decode_entry(record.index, record.payload).items]
-            found: list[int] = [op.entry.index for op in ops if isinstance(op, MirrorRecord)]
-            return found[-1] if found else 1 << 63
+            source_indexes: list[int] = [op.entry.index for op in ops if isinstance(op, MirrorRecord)]
+            return source_indexes[-1] if source_indexes else 1 << 63
     finally:
         await records.aclose()  # type: ignore[attr-defined]
     return 1 << 63

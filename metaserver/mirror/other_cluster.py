@@ -31,7 +31,7 @@ _HOPS_MAX: Final = 3
 _FOLLOWERS_MAX: Final = 4
 _NODE_S: Final = 2.0
 _DIRECT_S: Final = 0.3  # the leader's head start over its followers; a whole attach may have only a second
-#: Why a node was not reached, by a part of gRPC's text. The first match counts.
+#: Maps substrings of gRPC's error text to the reason why a node is unreachable. The first match wins.
 _UNREACHED: Final = {
     "Connection refused": "no server listens there",
     "resolving": "its host name is unknown",
@@ -50,20 +50,24 @@ _UNREACHED: Final = {
 
 
 class CallFailed(MetaserverError):
-    """A call to a node of another cluster has failed. `reason`: why the node refused it, "" if it did not reach the node.
-    `leader`: the node to ask instead, if the node named one."""
+    """A call to a node of another cluster has failed.
+
+    `reason` is the node's reason for refusing it, or "" if the node was not reached. `leader` is the node to ask instead, if
+    any.
+    """
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
         trailers, text = trailers_of(error), error.details() or error.code().name
         if "keelfs-reason" not in trailers and error.code() is grpc.StatusCode.UNAVAILABLE:
-            text = next(why for sign, why in _UNREACHED.items() if sign in text)
+            text = next(explanation for substring, explanation in _UNREACHED.items() if substring in text)
         elif "keelfs-reason" not in trailers and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             text = "it did not answer in time"
         super().__init__(text)
         self.code = error.code()
         self.reason = str(trailers.get("keelfs-reason", ""))
         self.leader = str(trailers.get("keelfs-leader", ""))
-        self.errno = int(number) if (number := str(trailers.get("keelfs-errno", ""))).isdecimal() else 0
+        errno_text = str(trailers.get("keelfs-errno", ""))
+        self.errno = int(errno_text) if errno_text.isdecimal() else 0
 
 
 @contextlib.asynccontextmanager
@@ -77,7 +81,7 @@ async def connected(address: str, tls: TlsFiles | None) -> AsyncIterator[grpc.ai
 
 
 def certificates(tls: TlsFiles | None) -> PemBytes | None:
-    """This node's certificates; None: plaintext. A renewal gives another object."""
+    """Return this node's certificates, or None without TLS. The same object is returned until they are renewed."""
     if tls is None:
         return None
     from keelfs.tls.contexts import contexts_of
@@ -120,17 +124,21 @@ async def _connect(leader: str, followers: Sequence[str], tls: ssl.SSLContext | 
             _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for attempt in attempts:
                 if attempt.done() and not attempt.exception():
-                    return (stream := attempt.result()), attempt is direct
+                    stream = attempt.result()
+                    return stream, attempt is direct
         return direct.result(), True  # raises the leader's error
     finally:
+        # Cancel the pending attempts, and close every connection that lost the race.
         for attempt in attempts:
             if not attempt.cancel() and not attempt.cancelled() and not attempt.exception() and attempt.result() is not stream:
                 attempt.result().abort()
 
 
 class OtherCluster:
-    """A client for another cluster. `source`: its nodes' admin addresses, comma-separated. `stub`: of the service that it
-    calls. Call `aclose` in any case."""
+    """A client for another cluster. Always call `aclose` when done.
+
+    `source` has the admin addresses of its nodes, separated by commas. `stub` is the gRPC stub class of the service to call.
+    """
 
     def __init__(self, source: str, tls: TlsFiles | None, stub: Any = changelog_pb2_grpc.MirrorStub) -> None:
         self._stub = stub
@@ -138,31 +146,32 @@ class OtherCluster:
         self.leader = ""  # the node that answered last
         self._tls = tls
         self._relays_until_s = 0.0
-        self._open: dict[str, tuple[PemBytes | None, grpc.aio.Channel]] = {}  # by node
+        self._channels: dict[str, tuple[PemBytes | None, grpc.aio.Channel]] = {}  # by node
         self._replaced: list[grpc.aio.Channel] = []  # made with older certificates; calls may be running
 
     def credentials(self) -> PemBytes | None:
-        """The credentials for new connections. A renewal gives another object."""
+        """Return the credentials for new connections. The same object is returned until they are renewed."""
         return certificates(self._tls)
 
-    def _to(self, node: str) -> grpc.aio.Channel:
-        """The channel to a node; a new one after a renewal of the certificates."""
+    def _channel_to(self, node: str) -> grpc.aio.Channel:
+        """Return the cached channel to a node, or open a new one if there is none for the current certificates."""
         pem = self.credentials()
-        made_with, channel = self._open.get(node, (None, None))
-        if channel is not None and made_with is pem:
+        channel_pem, channel = self._channels.get(node, (None, None))
+        if channel is not None and channel_pem is pem:
             return channel
         if channel is not None:
             self._replaced.append(channel)
-        self._open[node] = (pem, made := open_channel(node, pem))
-        return made
+        channel = open_channel(node, pem)
+        self._channels[node] = (pem, channel)
+        return channel
 
     async def call(self, method: str, request: Any, timeout_s: float = _NODE_S) -> Any:
         """Call a method on the leader. Raises CallFailed with the last refusal."""
-        line = [*([self.leader] if self.leader else []), *self.source.split(",")]
+        candidates = [*([self.leader] if self.leader else []), *self.source.split(",")]
         failure: CallFailed | None = None
         hops, unreached = 0, set()
-        while line:
-            node = line.pop(0)
+        while candidates:
+            node = candidates.pop(0)
             try:
                 reply = await self.at(node, method, request, timeout_s, relay=time.monotonic() < self._relays_until_s)
             except CallFailed as error:
@@ -176,7 +185,7 @@ class OtherCluster:
                     hops += 1
                     if error.leader in unreached:
                         self._relays_until_s = time.monotonic() + RELAY_S
-                    line[:0] = [node] if error.leader in unreached else [error.leader, node]
+                    candidates[:0] = [node] if error.leader in unreached else [error.leader, node]
             else:
                 self.leader = node
                 return reply
@@ -187,14 +196,16 @@ class OtherCluster:
     async def at(self, node: str, method: str, request: Any, timeout_s: float = _NODE_S, *, relay: bool = False) -> Any:
         """Call a method on one node, or with `relay` on the leader through that node. Raises CallFailed."""
         try:
-            return await getattr(self._stub(self._to(node)), method)(request, timeout=timeout_s, metadata=(RELAY,) * relay)
+            return await getattr(self._stub(self._channel_to(node)), method)(
+                request, timeout=timeout_s, metadata=(RELAY,) * relay
+            )
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
 
     async def attach(self, node: str, attach: meta_pb2.Attach) -> tuple[ClientStream, meta_pb2.Attached]:
         """Attach a session at the client port of the leader that `node` names, or else through a tunnel at a follower.
         Raises CallFailed, Disconnected, TimeoutError."""
-        admin = admin_pb2_grpc.AdminStub(self._to(node))
+        admin = admin_pb2_grpc.AdminStub(self._channel_to(node))
         try:
             members = await admin.Members(admin_pb2.MembersRequest(), timeout=_NODE_S)
         except grpc.aio.AioRpcError as error:
@@ -207,9 +218,9 @@ class OtherCluster:
             from keelfs.tls.contexts import contexts_of
 
             tls = contexts_of(self._tls).client()
-        asked = next((member for member in members.members if member.name == members.name), leader)
+        responder = next((member for member in members.members if member.name == members.name), leader)
         self.leader = node
-        followers = [member for member in members.members if member != leader] if asked == leader else [asked]
+        followers = [member for member in members.members if member != leader] if responder == leader else [responder]
         stream, is_direct = await _connect(leader.client, [member.client for member in followers[:_FOLLOWERS_MAX]], tls)
         if not is_direct:
             detour = meta_pb2.Attach(detour=True)
@@ -220,8 +231,8 @@ class OtherCluster:
         return stream, attached
 
     async def aclose(self) -> None:
-        channels = [*self._replaced, *(channel for _, channel in self._open.values())]
-        self._open, self._replaced = {}, []
+        channels = [*self._replaced, *(channel for _, channel in self._channels.values())]
+        self._channels, self._replaced = {}, []
         for channel in channels:
             with contextlib.suppress(grpc.aio.AioRpcError):
                 await channel.close()

@@ -1,9 +1,9 @@
-"""The leader of a mirror reports to its source once a second up to which index it has everything. The source keeps the rest.
+"""Reports a mirror's progress to its source once a second, so that the source keeps the data that the mirror still needs.
 
 Reports go to the source directly, even if the records come through another mirror, which may be further along or gone. If only
 that mirror can be reached, it forwards them.
 
-A mirror of another history, as after a restore of its source, sends none: its index would claim changes that it lacks.
+A mirror whose history has diverged, as after a restore of its source, sends no reports: its index would be misleading.
 
 The answer lists the source's nodes. The mirror records a changed list, so it still finds its source after all are replaced.
 """
@@ -35,17 +35,17 @@ REPORT_S: Final = 1.0
 class Reports:
     """Sends the reports. `run` lasts until cancelled."""
 
-    def __init__(self, resources: ServerResources, mirrors: mirror.Mirror, follower: Follower, copying: Copying) -> None:
+    def __init__(self, resources: ServerResources, position: mirror.Mirror, follower: Follower, copying: Copying) -> None:
         self._copying = copying
         self._follower = follower
         self._resources = resources
-        self._cluster = mirrors.cluster
-        self._source = OtherCluster(mirrors.source, resources.config.tls)
-        self._between = OtherCluster(mirrors.through, resources.config.tls) if mirrors.through else None
+        self._cluster = position.cluster
+        self._source = OtherCluster(position.source, resources.config.tls)
+        self._intermediate = OtherCluster(position.through, resources.config.tls) if position.through else None
         self.uses: Final = LocalUses(resources)
         self.lapsed = False  # the source keeps no deleted data for this mirror
         self.trouble = ""  # why the source cannot be reached directly; empty: the last report arrived
-        self._last_failure = ""  # why the last report did not arrive by any way
+        self._last_failure = ""  # why the last report failed on every route
 
     async def run(self) -> None:
         try:
@@ -54,8 +54,8 @@ class Reports:
                 await asyncio.sleep(REPORT_S)
         finally:
             await self._source.aclose()
-            if self._between is not None:
-                await self._between.aclose()
+            if self._intermediate is not None:
+                await self._intermediate.aclose()
 
     async def pass_on(self, request: changelog_pb2.ReportRequest) -> changelog_pb2.ReportReply:
         """Forward the report of another mirror that follows through this one. Raises AdminError when the source does not accept
@@ -73,35 +73,38 @@ class Reports:
 
     async def _report(self) -> None:
         txn = self._resources.store
-        (index, now_ns), at = mirror.needs(txn), mirror.find(txn)
-        if not index or at is None or self._follower.has_other_history:
+        index, now_ns = mirror.needs(txn)
+        position = mirror.find(txn)
+        if not index or position is None or self._follower.has_other_history:
             return
         request = changelog_pb2.ReportRequest(
             cluster=self._resources.cluster_id(),
             admins=self._resources.admins(),
             index=index,
             now_ns=now_ns,
-            through=self._between.source if self._between is not None else "",
-            trouble=self._own_trouble(at),
-            **mirror.holdings(txn, at)._asdict(),
+            through=self._intermediate.source if self._intermediate is not None else "",
+            trouble=self._stall_reason(position),
+            **mirror.holdings(txn, position)._asdict(),
         )
         self.uses.fill(request)
-        self.trouble = failure = await self._tell(self._source, request)
-        if failure and self._between is not None:
+        self.trouble = failure = await self._send(self._source, request)
+        if failure and self._intermediate is not None:
             request.source_cluster = self._cluster
-            failure = await self._tell(self._between, request)
+            failure = await self._send(self._intermediate, request)
         if failure and failure != self._last_failure:
             _log.warning("cannot report to the source which deleted data this mirror still needs", reason=failure)
         self._last_failure = failure
 
-    def _own_trouble(self, at: mirror.Mirror) -> str:
-        """Say why the mirror does not keep up. A short interruption, as by an election at the source, is no trouble."""
+    def _stall_reason(self, position: mirror.Mirror) -> str:
+        """Return the reason why the mirror is stalled, or "". Ignores short interruptions, such as an election at
+        the source.
+        """
         source_report = self._follower.source_report
-        if at.halted or source_report.needs_copy or self._follower.silent_s > STALLED_S:
-            return at.halted or source_report.trouble
-        return self._copying.trouble(at) if at.store is not None and at.store.whole else ""
+        if position.halted or source_report.needs_copy or self._follower.silent_s > STALLED_S:
+            return position.halted or source_report.trouble
+        return self._copying.trouble(position) if position.store is not None and position.store.whole else ""
 
-    async def _tell(self, cluster: OtherCluster, request: changelog_pb2.ReportRequest) -> str:
+    async def _send(self, cluster: OtherCluster, request: changelog_pb2.ReportRequest) -> str:
         """Send a report. Returns the reason for a failure, or an empty string."""
         try:
             reply = await cluster.call("Report", request)
@@ -110,13 +113,15 @@ class Reports:
         self.lapsed = reply.lapsed
         if reply.used_recorded:
             self.uses.recorded(request)
-        await self._learn(reply, cluster.leader)
+        await self._update_addresses(reply, cluster.leader)
         return ""
 
-    async def _learn(self, reply: changelog_pb2.ReportReply, answered: str) -> None:
-        """Take the source's list of nodes, if it has the address that has answered. Otherwise the list may be useless from
-        here, as behind a NAT."""
-        if reply.cluster == self._cluster and reply.admins != self._source.source and answered in reply.admins.split(","):
+    async def _update_addresses(self, reply: changelog_pb2.ReportReply, responder: str) -> None:
+        """Adopt the source's list of nodes, if it includes the address that answered.
+
+        Otherwise the listed addresses may be unreachable from here, for example behind a NAT.
+        """
+        if reply.cluster == self._cluster and reply.admins != self._source.source and responder in reply.admins.split(","):
             try:
                 await new_source.relocate(self._resources, reply.cluster, reply.admins)
                 self._source.source = reply.admins

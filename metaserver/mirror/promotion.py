@@ -1,6 +1,6 @@
 """Promotion: how a mirror replaces its source, and how the old source is fenced.
 
-- Before a source with mirrors begins to serve, it asks them whether one has been promoted. So a source that was away is fenced
+- Before a source with mirrors begins to serve, it asks them whether one has been promoted. So a source that was down is fenced
   before it accepts a write, if any mirror can be reached. It does not wait for unreachable ones.
 - The new owner keeps notifying the old one until it answers, however long that takes (`Predecessor`). It also tells the other
   mirrors to follow it (`Siblings`).
@@ -33,32 +33,37 @@ from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-ASK_S: Final = 3.0
-TELL_S: Final = 2.0
+QUERY_TIMEOUT_S: Final = 3.0
+NOTIFY_RETRY_S: Final = 2.0
 #: A mirror further behind than this does not start a planned promotion.
 LATE_MAX_S: Final = 10
-#: A mirror that is behind first fetches the missing records from here.
-_TURN_S: Final = 600.0
+#: The timeout for switching another mirror to this cluster. It is long, because the mirror may have to catch up first.
+_SWITCH_TIMEOUT_S: Final = 600.0
 #: The pause after the other cluster has refused to be fenced.
 _REFUSED_S: Final = 60.0
 
 
 async def successor(resources: ServerResources) -> Any:
-    """The StandingReply of a mirror that has replaced this cluster. None if no mirror that answers in time has."""
+    """Ask the mirrors whether one has replaced this cluster. Returns its StandingReply, or None if none says so in time."""
     request = changelog_pb2.StandingRequest(cluster=resources.cluster_id())
     trusted = [position for position in positions.all_positions(resources.store) if may_be_promoted(resources.policy, position)]
     others = [OtherCluster(position.source, resources.config.tls) for position in trusted]
-    asked = [asyncio.create_task(one.at(node, "Standing", request, ASK_S)) for one in others for node in one.source.split(",")]
+    queries = [
+        asyncio.create_task(cluster.at(node, "Standing", request, QUERY_TIMEOUT_S))
+        for cluster in others
+        for node in cluster.source.split(",")
+    ]
     try:
-        async with asyncio.timeout(ASK_S):
-            for answer in asyncio.as_completed(asked):
+        async with asyncio.timeout(QUERY_TIMEOUT_S):
+            for answer in asyncio.as_completed(queries):
                 with suppress(CallFailed):
-                    if (reply := await answer).epoch > succession.epoch(resources.store):
+                    reply = await answer
+                    if reply.epoch > succession.epoch(resources.store):
                         return reply
     except TimeoutError:
-        _log.warning("not every mirror could be asked whether it has been promoted", seconds=ASK_S)
+        _log.warning("not every mirror could be asked whether it has been promoted", seconds=QUERY_TIMEOUT_S)
     finally:
-        await cancel_all(asked)
+        await cancel_all(queries)
         for other in others:
             await other.aclose()
     return None
@@ -76,7 +81,8 @@ async def log_alone(resources: ServerResources, op: ops.Op, now_ns: int, by: str
 async def fence(resources: ServerResources, owner: Any) -> Result:
     """Make this cluster refuse writes permanently, because `owner` (a StandingReply) owns its data. Raises FsError,
     ReplicationError."""
-    succession.require_newer(resources.store, owner.epoch)  # mirrors would stop even at a fence that was refused
+    # Check before logging, because mirrors stop at a fence even if it was refused.
+    succession.require_newer(resources.store, owner.epoch)
     op = ops.Fence(owner.epoch, owner.cluster, owner.admins, owner.index, owner.digest, owner.clients)
     result = await log_alone(resources, op, resources.time.steady_ns())
     if result.count:
@@ -99,75 +105,78 @@ async def fence_if_replaced(resources: ServerResources) -> None:
         )
 
 
-def standing(resources: ServerResources, turn: Handover) -> changelog_pb2.StandingReply:
-    """How this cluster describes itself to the one that it has replaced."""
+def standing(resources: ServerResources, handover: Handover) -> changelog_pb2.StandingReply:
+    """Describe this cluster's promotion, for the cluster that it has replaced."""
     return changelog_pb2.StandingReply(
-        epoch=turn.epoch,
+        epoch=handover.epoch,
         cluster=resources.cluster_id(),
         admins=resources.admins(),
         clients=resources.clients(),
-        index=turn.index,
-        digest=bytes.fromhex(turn.digest),
-        at=turn.at,
+        index=handover.index,
+        digest=bytes.fromhex(handover.digest),
+        at=handover.at,
     )
 
 
 class Siblings:
-    """The other mirrors of the cluster that this one has replaced. `run` returns when each has been told to follow this
-    cluster."""
+    """Asks the other mirrors of the replaced cluster to follow this one. `run` returns when all have been notified."""
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
-        self._told: set[str] = set()
+        self._notified: set[str] = set()
 
     async def run(self) -> None:
-        backoff = Backoff(RetryPolicy(TELL_S, _REFUSED_S))
-        while waiting := [one for one in positions.all_positions(self._resources.store) if one.cluster not in self._told]:
-            await asyncio.gather(*(self._tell(one.cluster, one.source) for one in waiting))
+        backoff = Backoff(RetryPolicy(NOTIFY_RETRY_S, _REFUSED_S))
+        while waiting := [
+            position for position in positions.all_positions(self._resources.store) if position.cluster not in self._notified
+        ]:
+            await asyncio.gather(*(self._notify(position.cluster, position.source) for position in waiting))
             await asyncio.sleep(backoff.next())
 
-    async def _tell(self, cluster: str, source: str) -> None:
+    async def _notify(self, cluster: str, source: str) -> None:
         request = changelog_pb2.FollowOwnerRequest(source=self._resources.admins(), cluster=self._resources.cluster_id())
         try:
             async with aclosing(OtherCluster(source, self._resources.config.tls)) as other:
-                await other.call("Follow", request, _TURN_S)
+                await other.call("Follow", request, _SWITCH_TIMEOUT_S)
         except CallFailed as error:
             if not error.reason or error.errno == errno.EAGAIN:  # it was not reached, or cannot answer yet
                 return
             _log.warning("a mirror cannot follow this cluster", mirror=cluster, at=source, reason=str(error))
-        self._told.add(cluster)
+        self._notified.add(cluster)
 
 
 class Predecessor:
-    """The cluster that this one has replaced. `run` returns when it has been told."""
+    """Fences the cluster that this one has replaced. `run` returns when that cluster accepts no more writes."""
 
-    def __init__(self, resources: ServerResources, turn: Handover) -> None:
+    def __init__(self, resources: ServerResources, handover: Handover) -> None:
         self._resources = resources
-        self._turn = turn
+        self._handover = handover
         self.fenced = False
         self.knows_rival = False  # it answers that another cluster owns the data
         self.trouble = "it has not been reached yet"
 
     async def run(self) -> None:
-        turn = self._turn
-        async with aclosing(OtherCluster(turn.source, self._resources.config.tls)) as other:
+        handover = self._handover
+        async with aclosing(OtherCluster(handover.source, self._resources.config.tls)) as other:
             while not self.fenced:
-                request = changelog_pb2.ReplaceRequest(cluster=turn.cluster, owner=standing(self._resources, turn))
+                request = changelog_pb2.ReplaceRequest(cluster=handover.cluster, owner=standing(self._resources, handover))
                 try:
                     await other.call("Replace", request)
-                    _log.info("the replaced cluster accepts no writes now", cluster=turn.cluster, at=turn.source)
+                    _log.info("the replaced cluster accepts no writes now", cluster=handover.cluster, at=handover.source)
                 except CallFailed as error:
                     self.knows_rival = error.reason == "refused"
-                    if error.reason != "is-mirror":  # otherwise it was never promoted, or follows another cluster by now
-                        self._note(str(error))
-                        if turn.former_store and error.reason:  # it may have taken its data back while this one took over
+                    # A cluster that is a mirror needs no fence: it was never promoted, or follows another cluster by now.
+                    if error.reason != "is-mirror":
+                        self._report_error(str(error))
+                        # In a switchover, the former source may have taken its data back while this cluster was taking over.
+                        if handover.former_store and error.reason:
                             with suppress(ReplicationError):
                                 await fence_if_replaced(self._resources)
-                        await asyncio.sleep(_REFUSED_S if error.reason in ("refused", "other-cluster") else TELL_S)
+                        await asyncio.sleep(_REFUSED_S if error.reason in ("refused", "other-cluster") else NOTIFY_RETRY_S)
                         continue
                 self.fenced, self.knows_rival, self.trouble = True, False, ""
 
-    def _note(self, trouble: str) -> None:
-        if trouble != self.trouble:
-            _log.warning("the replaced cluster could not be notified yet", at=self._turn.source, reason=trouble)
-        self.trouble = trouble
+    def _report_error(self, reason: str) -> None:
+        if reason != self.trouble:
+            _log.warning("the replaced cluster could not be notified yet", at=self._handover.source, reason=reason)
+        self.trouble = reason

@@ -1,4 +1,7 @@
-"""Says what a volume would lose with its site, and has the mirrors' messages that the verdict recognizes. Pure."""
+"""Computes what a volume would lose if its site were lost, without any I/O.
+
+Also defines the mirror messages that the health verdict recognizes.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,18 @@ if TYPE_CHECKING:
 
 LACKS_BLOCKS: Final = "lacks blocks, or may lose them; run `keelfs mirror status` there"
 #: Advice when the source no longer has the next records.
-ANEW: Final = "rebuild this mirror with: keelfs mirror create --replace"
-#: In place of a trouble, during a mirror's first minute.
+REBUILD_ADVICE: Final = "rebuild this mirror with: keelfs mirror create --replace"
+#: The status that stands in for an error message during a mirror's first minute.
 STARTING: Final = "the copying process has not reported yet"
 
 
 class MirrorCoverage(NamedTuple):
-    """A mirror with its own copy of a volume. `lacks_s`: the changes that it lacks, of metadata or data, were made within so
-    many seconds. That is an upper bound, for the whole Raft group. None: it lacks older data too, as `mirror.lacks` says. With
-    `mirror.in_part`, the mirror cannot be promoted, and only a dump gets the volume out of it."""
+    """A mirror with its own copy of a volume.
+
+    The mirror lacks at most the last `lacks_s` seconds of changes to metadata and data. This bound is for the whole Raft group.
+    It is None if older data is missing too, as `mirror.lacks` describes. If `mirror.in_part` is set, the mirror cannot be
+    promoted, and the volume can be recovered from it only with a dump.
+    """
 
     mirror: changelog_pb2.KnownMirror
     lacks_s: float | None
@@ -34,11 +40,13 @@ def lacks_s(mirror: changelog_pb2.KnownMirror) -> float:
 
 
 def best_cover(mirrors: Iterable[changelog_pb2.KnownMirror], volume: str) -> MirrorCoverage | None:
-    """The one of a Raft group's mirrors that lacks the least of a volume. None if none copies it to a store of its own."""
-    copying = [one for one in mirrors if not one.announced and (positions.ALL in one.covers or volume in one.covers)]
-    found = [MirrorCoverage(one, None if volume in one.lacks else lacks_s(one)) for one in copying]
-    return min(found, key=_rank, default=None)
+    """Return the mirror with the most complete copy of a volume, or None if no mirror copies it to its own store."""
+    copying = [
+        mirror for mirror in mirrors if not mirror.announced and (positions.ALL in mirror.covers or volume in mirror.covers)
+    ]
+    coverages = [MirrorCoverage(mirror, None if volume in mirror.lacks else lacks_s(mirror)) for mirror in copying]
+    return min(coverages, key=_rank, default=None)
 
 
-def _rank(one: MirrorCoverage) -> tuple[float, bool]:
-    return math.inf if one.lacks_s is None else one.lacks_s, one.mirror.in_part
+def _rank(coverage: MirrorCoverage) -> tuple[float, bool]:
+    return math.inf if coverage.lacks_s is None else coverage.lacks_s, coverage.mirror.in_part

@@ -17,17 +17,18 @@ class SourceHolds:
     def __init__(self) -> None:
         self._opens: dict[int, int] = {}  # request ID -> inode
         self._counts: dict[int, int] = {}  # inode -> its unanswered opens
-        self._by_name: set[int] = set()  # request IDs
+        self._by_name: set[int] = set()  # IDs of unanswered requests that may open any inode
         self._last_open = 0
         self._waiting: dict[int, int] = {}  # released inode with unanswered opens -> the last open before its release
-        self._ready: set[int] = set()  # those that wait only for requests by name
+        self._ready: set[int] = set()  # released inodes that wait only for the requests in `_by_name`
 
     def __len__(self) -> int:
         return len(self._opens) + len(self._by_name) + len(self._ready)
 
     def opening(self, request_id: int, ino: int) -> None:
-        """Record an open that goes to the source. The IDs must grow."""
-        self._opens[request_id], self._counts[ino] = ino, self._counts.get(ino, 0) + 1
+        """Record an open that goes to the source. Request IDs must be increasing."""
+        self._opens[request_id] = ino
+        self._counts[ino] = self._counts.get(ino, 0) + 1
         if ino in self._ready:
             self._ready.remove(ino)
             self._waiting[ino] = self._last_open
@@ -38,30 +39,33 @@ class SourceHolds:
         self._by_name.add(request_id)
 
     def release(self, inodes: Iterable[int]) -> set[int]:
-        """Take the client's releases. Returns those that can be sent now."""
-        early = self._counts.keys() & (released := set(inodes))
-        self._waiting |= dict.fromkeys(early, self._last_open)
-        return released - early
+        """Handle the client's releases. Returns the inodes that can be released at the source now, and defers the others."""
+        released = set(inodes)
+        deferred = self._counts.keys() & released
+        self._waiting |= dict.fromkeys(deferred, self._last_open)
+        return released - deferred
 
     def answered(self, response: meta_pb2.Response) -> set[int]:
-        """Take an answer of the source. Returns the releases that can be sent now."""
+        """Handle a response from the source. Returns the releases that can be sent now."""
         if (ino := self._opens.pop(response.id, None)) is not None:
+            # An open that was sent after the release means that the client uses the file again. Sending the release now would
+            # let the source free an open file.
             if not response.errno and response.id > self._waiting.get(ino, 0):
-                self._keep(ino)
-            if left := self._counts.pop(ino) - 1:
-                self._counts[ino] = left
+                self._cancel_release(ino)
+            if remaining := self._counts.pop(ino) - 1:
+                self._counts[ino] = remaining
             elif ino in self._waiting:
                 del self._waiting[ino]
                 self._ready.add(ino)
         elif response.id in self._by_name:
             self._by_name.remove(response.id)
-            self._keep(int.from_bytes(response.attr[:8], "little"))
+            self._cancel_release(int.from_bytes(response.attr[:8], "little"))
         if self._by_name:
             return set()
         ready, self._ready = self._ready, set()
         return ready
 
-    def _keep(self, ino: int) -> None:
+    def _cancel_release(self, ino: int) -> None:
         """Cancel the release of an inode that the client has opened again."""
         self._waiting.pop(ino, None)
         self._ready.discard(ino)

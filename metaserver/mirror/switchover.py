@@ -38,37 +38,39 @@ _REPEAT: Final = "run `keelfs mirror switchover` again, with the address of the 
 
 async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: changelog_pb2.HandOverRequest) -> Fence:
     """Check both clusters, and return the fence that begins the switchover. Raises FsError; EAGAIN if waiting may help."""
-    txn, own = resources.store, resources.cluster_id()
-    heir = next((position for position in positions.all_positions(txn) if position.cluster == request.cluster), None)
-    if heir is None:
+    txn, own_cluster = resources.store, resources.cluster_id()
+    successor = next((position for position in positions.all_positions(txn) if position.cluster == request.cluster), None)
+    if successor is None:
         raise FsError(errno.EAGAIN, "the mirror has not reported to its source; see `keelfs mirror status`")
-    positions.check(heir.cluster, heir.source, holdings=positions.Holdings(request.site))
-    if not may_be_promoted(resources.policy, heir):
-        raise FsError(errno.EPERM, f"the mirror's {heir.node} needs a read-write grant of the role mirror")
+    positions.check(successor.cluster, successor.source, holdings=positions.Holdings(request.site))
+    if not may_be_promoted(resources.policy, successor):
+        raise FsError(errno.EPERM, f"the mirror's {successor.node} needs a read-write grant of the role mirror")
     for node in unable_to_follow(resources):  # a node without any grant gets one at the mirror's next report
         raise FsError(errno.EAGAIN, f"the source's {node} needs a read-write grant of the role mirror, to follow the new owner")
     try:
-        status = await _status_at(resources, heir.source)
+        status = await _status_at(resources, successor.source)
     except CallFailed as error:
-        why = f"the source could not follow the mirror at {heir.source}: {error}; its nodes must reach the mirror's ports"
-        raise FsError(errno.EAGAIN, why) from error
-    _require_complete(status, own)
+        reason = (
+            f"the source could not follow the mirror at {successor.source}: {error}; its nodes must reach the mirror's ports"
+        )
+        raise FsError(errno.EAGAIN, reason) from error
+    _require_complete(status, own_cluster)
     if request.store == status.store:
         raise FsError(errno.EINVAL, f"both sites would use {status.store}; move its volumes with `keelfs volume set --store`")
     _require_sound(resources, status.store)
-    for known in mirrors.progress():
-        if known.silent_s is None:  # it may have missed the last switchover, and a mirror can catch up with only one
-            advice = f"start it, or run `keelfs mirror forget {known.cluster[:8]}`"
-            raise FsError(errno.EAGAIN, f"the mirror at {known.source} has not reported to the source's leader; {advice}")
+    for progress in mirrors.progress():
+        if progress.silent_s is None:  # it may have missed the last switchover, and a mirror can catch up with only one
+            advice = f"start it, or run `keelfs mirror forget {progress.cluster[:8]}`"
+            raise FsError(errno.EAGAIN, f"the mirror at {progress.source} has not reported to the source's leader; {advice}")
     epoch, store = succession.epoch(txn) + 1, check_store(request.store)
-    return Fence(epoch, heir.cluster, heir.source, 0, b"", own_cluster=own, store=store, site=request.site)
+    return Fence(epoch, successor.cluster, successor.source, 0, b"", own_cluster=own_cluster, store=store, site=request.site)
 
 
 def _require_complete(status: changelog_pb2.MirrorStatusReply, source: str) -> None:
     """Check that a mirror of the cluster `source` lacks nothing but the last seconds. Raises FsError."""
     if status.source_cluster != source or status.trouble:
-        why = f"the mirror does not follow its source: {status.trouble or 'see `keelfs mirror status`'}"
-        raise FsError(errno.EIO if status.needs_copy else errno.EAGAIN, why)
+        reason = f"the mirror does not follow its source: {status.trouble or 'see `keelfs mirror status`'}"
+        raise FsError(errno.EIO if status.needs_copy else errno.EAGAIN, reason)
     if status.volumes or status.only_by_inode or not status.store:
         advice = "it needs all volumes, and `keelfs mirror store` without --only"
         raise FsError(errno.EINVAL, f"the mirror does not keep its own copy of all data; {advice}")
@@ -86,8 +88,8 @@ def _require_sound(resources: ServerResources, new_store: str) -> None:
     txn = resources.store
     if (fence := succession.fence(txn)) is not None:
         raise FsError(errno.EROFS, succession.text(fence))
-    if why := unfinished(txn):
-        raise FsError(errno.EBUSY, why)
+    if reason := unfinished(txn):
+        raise FsError(errno.EBUSY, reason)
     if resources.policy.suspended_grants or resources.policy.suspended_tokens:
         raise FsError(errno.EBUSY, "the source could not save a revocation; free some space there, and revoke again")
     for number, damage in quarantine.all_quarantines(txn):
@@ -99,37 +101,39 @@ def _require_sound(resources: ServerResources, new_store: str) -> None:
             raise FsError(errno.EBUSY, f"volume {volume.name} uses two stores; finish that with `keelfs volume set --store`")
         if volume.is_live and store_lost(volume.settings_json):
             raise FsError(errno.EBUSY, f"the store of volume {volume.name} has another owner; see `keelfs volume claim`")
-        if volume.is_live:  # raises if the volume has presigned URLs, and the new store cannot
+        if volume.is_live:  # raises if the volume uses presigned URLs, and the new store cannot sign them
             store_to_sign_for(volume.settings_json, json.dumps({"store": mirror.store_at(new_store, volume.settings_json)}))
 
 
 async def take_over(resources: ServerResources, proposing: asyncio.Lock, fence: Fence) -> None:
     """Promote this mirror, which has all records before the fence. Raises FsError, CallFailed, ReplicationError."""
     async with proposing:
-        if (at := mirror.find(resources.store)) is None:
+        if (position := mirror.find(resources.store)) is None:
             return
-        source = await _status_at(resources, at.source)
+        source = await _status_at(resources, position.source)
         if not source.handing_over or (source.epoch + 1, source.replaced_by_cluster) != (fence.epoch, fence.cluster):
             raise FsError(errno.ESTALE, "the source has taken its data back; run `keelfs mirror create --replace`")
-        if at.store is None or at.store.only:
+        if position.store is None or position.store.only:
             raise FsError(errno.EINVAL, "this mirror no longer copies all data; run `keelfs mirror store` without --only")
-        # The store never counts as whole: mounts of the source may still commit data that they have uploaded only there.
-        end = EndMirror(fence.cluster, at.source, at.index, at.digest, at.store.url, former_store=fence.store)
-        _log.info("this mirror takes over from its source", source=at.source, index=at.index)
+        # Never mark the store as complete: the source's mounts may still commit data that they uploaded only to its store.
+        end = EndMirror(
+            fence.cluster, position.source, position.index, position.digest, position.store.url, former_store=fence.store
+        )
+        _log.info("this mirror takes over from its source", source=position.source, index=position.index)
         await log_alone(resources, end, resources.time.steady_ns())
 
 
 def unfinished(txn: ReadTxn) -> str:
-    """What a switchover still lacks at a paused cluster or at an owner, and after a semicolon what to do. Empty if nothing."""
+    """Describe an unfinished switchover as "problem; advice", for a paused cluster or an owner. Returns "" if there is none."""
     if (pause := succession.pause(txn)) is not None:
         advice = "`keelfs mirror status` at both says why it waits. If that one is lost, run `keelfs mirror promote --force`"
         return f"a switchover has paused this cluster until the one at {pause.source} has taken over; {advice} here"
-    if (turn := succession.switchover(txn)) is None:
+    if (handover := succession.switchover(txn)) is None:
         return ""
     if mirror.backups_belong_in(txn):
         return f"the last switchover is unfinished, and no backups are made; {_REPEAT}, run `keelfs mirror promote --force`"
     for volume in reads.volumes(txn):
-        if volume.is_live and mirror.reads_from(turn.former_store, volume.settings_json):
+        if volume.is_live and mirror.reads_from(handover.former_store, volume.settings_json):
             advice = f"{_REPEAT}, run `keelfs volume set URL --store STORE` with the new owner's store"
             return f"the last switchover is unfinished, and volume {volume.name} still needs the other site's store; {advice}"
     return ""

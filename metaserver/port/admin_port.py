@@ -7,14 +7,14 @@ cannot parse. So clients connect to the proxy, which has the same limits as the 
 forwards only requests that gRPC survives. If the gRPC server stops all the same, a new one is started behind the proxy.
 
 gRPC does not see a client's certificate. So the proxy binds its end of each Unix socket to a random name, which gRPC reports as
-the peer, and keeps the caller under that name. Nothing that a client sends has a part in this.
+the peer, and keeps the caller under that name. A client cannot influence this name.
 
-TLS lets clients in without a certificate. gRPC gets no byte from such a client until the head of its first call has shown a
-token with a grant. Until then the connection is an opening, and the proxy itself answers a refusal. The gate still
-authenticates every call.
+TLS admits clients without a certificate. Nothing from such a client reaches gRPC until the headers of its first call have
+presented a token with a grant. Until then the connection is an opening (listener.py), and the proxy itself sends any refusal.
+The gate still authenticates every call.
 
 With a dashboard, a connection that begins like HTTP/1 is relayed to the dashboard's process. It stays an opening, so that
-browsers cannot take the places of administrators.
+browsers cannot use up the administrators' connections.
 """
 
 from __future__ import annotations
@@ -62,25 +62,29 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 _HTTP1_METHODS: Final = (b"GET ", b"HEAD ", b"POST ", b"PUT ", b"OPTIONS ")
-CALLS_MAX: Final = 4096  # under way at a time
-#: Clients are asked to queue further calls, so that a burst stays within the other limits. Half as many without a certificate.
+CALLS_MAX: Final = 4096  # concurrent calls
+#: The limit on concurrent calls per connection, halved without a certificate. Clients queue further calls, so that a burst
+#: stays within the other limits.
 CALLS_PER_CONNECTION: Final = 100
-#: Of one name's requests that have not fully arrived, or whose refusal it has not read.
-#: Each counts as 64 KiB and its data, so it cannot take all calls either.
+#: The limit on one identity's requests that have not fully arrived, or whose refusal it has not read. Each counts as 64 KiB
+#: plus its data, which also keeps one identity from using up CALLS_MAX.
 UNFINISHED_BYTES_MAX: Final = 16 << 20
-TRUSTED_BYTES_MAX: Final = 192 << 20  # the same for administrators and mirrors
+TRUSTED_BYTES_MAX: Final = 192 << 20  # the corresponding limit for administrators and mirrors
 _WRITE_HIGH_BYTES: Final = 128 << 10
-_BROWSER_HIGH_BYTES: Final = 64 << 10  # browsers need no certificate
+_BROWSER_HIGH_BYTES: Final = 64 << 10  # lower, because browsers connect without a certificate
 _ABSTRACT: Final = "unix-abstract:"  # how gRPC writes an abstract address of unix(7)
-_LOOK_S: Final = 0.5
-_ENDS_MAX: Final = 10  # gRPC servers that may stop within _ENDS_S; with one more, the process ends
-_ENDS_S: Final = 60.0
+_POLL_S: Final = 0.5
+_RESTARTS_MAX: Final = 10  # more gRPC restarts than this within _RESTART_WINDOW_S are fatal
+_RESTART_WINDOW_S: Final = 60.0
 _NO_DASHBOARD: Final = b"HTTP/1.1 503 Unavailable\r\nRefresh: 2\r\nConnection: close\r\n\r\nThe dashboard is starting.\n"
 
 
 class AdminPort:
-    """The admin port. `make` returns a new gRPC server with its services, not started. `directory` is for this port only. Call
-    `start`, and `stop` in any case. The port keeps the `connections` of the gate up to date."""
+    """The admin port. Call `start`, and always call `stop`, even if `start` fails.
+
+    `make` returns a new, unstarted gRPC server with its services. `directory` holds the Unix sockets, and must not be used for
+    anything else. The port keeps the gate's `connections` up to date.
+    """
 
     def __init__(
         self,
@@ -96,7 +100,7 @@ class AdminPort:
         self.gate: Final = gate
         self._unfinished = CallShares()  # bytes
         self._token_connections = CallShares()
-        self._bearers: dict[_Client, RemoteCaller] = {}  # of the connections that a token has opened
+        self._bearers: dict[_Client, RemoteCaller] = {}  # the caller of each connection that uses a token
         self.has_dashboard: Final = dashboard
         self.connections: Final = gate.connections
         self._make = make
@@ -104,7 +108,8 @@ class AdminPort:
         self._on_fatal = on_fatal
         self._notices = Notices()
         self._listener = Listener(lambda opening: _Client(opening, self), limits=limits, on_fatal=on_fatal, tls=tls)
-        self._inside = -1  # the open directory: the path of a Unix socket has to be short
+        # Sockets are addressed through this descriptor, because the path of a Unix socket must be short.
+        self._directory_fd = -1
         self._servers: list[grpc.aio.Server] = []  # the last one serves; the others may still have calls in progress
         self._watching = BackgroundTasks()
         self.reaching: Final = BackgroundTasks()  # each connects a client to gRPC or the dashboard
@@ -112,10 +117,10 @@ class AdminPort:
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Start serving, and return the address in use. Raises OSError."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
-        for left in self._directory.iterdir():  # sockets of a process that was killed
-            left.unlink()
-        self._inside = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
-        os.fchmod(self._inside, 0o700)
+        for stale_socket in self._directory.iterdir():  # sockets of a process that was killed
+            stale_socket.unlink()
+        self._directory_fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
+        os.fchmod(self._directory_fd, 0o700)
         await self._serve()
         self._watching.start(self._watch(), "admin port")
         return await self._listener.start(host, port)
@@ -126,15 +131,15 @@ class AdminPort:
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers), return_exceptions=True)
         await self._listener.close(grace_s)
         await self.reaching.wait()
-        if self._inside >= 0:
-            os.close(self._inside)
-            self._inside = -1
+        if self._directory_fd >= 0:
+            os.close(self._directory_fd)
+            self._directory_fd = -1
 
     def review(self, accepts: Callable[[Verified | None], bool]) -> None:
         """End the connections whose certificate or token is no longer accepted."""
-        for shown, close, *_ in tuple(self.connections.values()):
-            if not accepts(shown.certificate):
-                self.refused(shown.address, "its certificate has expired, or its CA is no longer trusted")
+        for caller, close, *_ in tuple(self.connections.values()):
+            if not accepts(caller.certificate):
+                self.refused(caller.address, "its certificate has expired, or its CA is no longer trusted")
                 close()
         for client, bearer in self._bearers.items():
             if not self.gate.has_grant(bearer):
@@ -143,13 +148,13 @@ class AdminPort:
     def add_bearer(self, client: _Client, bearer: RemoteCaller) -> None:
         """Count a connection for a token. All tokens together get half of the port's connections. Raises AdminError."""
         if not self._token_connections.has_room(bearer, 1, max(self._listener.limits.settled // (2 * NAMES), 2)):
-            why = "this node has too many connections with tokens; use one channel for many calls, or ask another node"
-            raise AdminError(errno.EAGAIN, "too-many-connections", why)
+            message = "this node has too many connections with tokens; use one channel for many calls, or ask another node"
+            raise AdminError(errno.EAGAIN, "too-many-connections", message)
         self._token_connections.add(bearer, 1)
         self._bearers[client] = bearer
 
     def renew_bearer(self, client: _Client, bearer: RemoteCaller) -> bool:
-        """Count a connection for another token. False if that token has no room for it."""
+        """Transfer a connection to another token's count. Returns False if that token is at its limit."""
         if (previous := self._bearers.get(client)) is None:
             return False
         self.remove_bearer(client)
@@ -164,10 +169,10 @@ class AdminPort:
         if (bearer := self._bearers.pop(client, None)) is not None:
             self._token_connections.add(bearer, -1)
 
-    def hold(self, caller: RemoteCaller, more: int) -> bool:
-        """Count more or fewer bytes of unfinished requests. False if the caller has grown beyond its limit."""
-        self._unfinished.add(caller, more)
-        if more <= 0 or self._unfinished.has_room(caller, 0, UNFINISHED_BYTES_MAX):
+    def hold(self, caller: RemoteCaller, delta_bytes: int) -> bool:
+        """Adjust the caller's bytes of unfinished requests. Returns False if an increase exceeds its limit."""
+        self._unfinished.add(caller, delta_bytes)
+        if delta_bytes <= 0 or self._unfinished.has_room(caller, 0, UNFINISHED_BYTES_MAX):
             return True
         return self._unfinished.has_room(caller, 0, TRUSTED_BYTES_MAX) and self.gate.is_trusted(caller)
 
@@ -177,16 +182,16 @@ class AdminPort:
     @property
     def path(self) -> str:
         """The Unix socket of the current gRPC server."""
-        return f"/proc/self/fd/{self._inside}/{len(self._servers)}"
+        return f"/proc/self/fd/{self._directory_fd}/{len(self._servers)}"
 
     @property
     def dashboard_path(self) -> str:
-        return f"/proc/self/fd/{self._inside}/{DASHBOARD_SOCKET}"
+        return f"/proc/self/fd/{self._directory_fd}/{DASHBOARD_SOCKET}"
 
-    def refused(self, peer: str, why: str, kind: str = "") -> None:
-        """Log a refusal, unless one of its kind is recent. Give a `kind` if the client can vary `why`."""
-        if self._notices.due(kind or why):
-            _log.warning("a connection to the admin port was refused", peer=peer, reason=why)
+    def refused(self, peer: str, reason: str, kind: str = "") -> None:
+        """Log a refusal, rate limited by `kind` or else by `reason`. Pass a `kind` if the client can influence `reason`."""
+        if self._notices.due(kind or reason):
+            _log.warning("a connection to the admin port was refused", peer=peer, reason=reason)
 
     async def _serve(self) -> None:
         server = self._make()
@@ -196,25 +201,25 @@ class AdminPort:
 
     async def _watch(self) -> None:
         """Replace the gRPC server when it has stopped by itself. There is no callback for that, so it is polled."""
-        ends: list[float] = []
+        stop_times: list[float] = []
         try:
             while True:
-                if (reason := await _ended(self._servers[-1])) is None:
+                if (reason := await _stop_reason(self._servers[-1])) is None:
                     continue
                 _log.error("the gRPC server of the admin port has stopped; starting another one", reason=reason)
                 now = time.monotonic()
-                ends = [*(end for end in ends if now - end < _ENDS_S), now]
-                if len(ends) > _ENDS_MAX:
+                stop_times = [*(stopped_s for stopped_s in stop_times if now - stopped_s < _RESTART_WINDOW_S), now]
+                if len(stop_times) > _RESTARTS_MAX:
                     raise ServerError(f"the admin port does not stay up: {reason}")
                 await self._serve()
         except Exception as error:
             self._on_fatal(error)
 
 
-async def _ended(server: grpc.aio.Server) -> str | None:
-    """Why it has stopped by itself; None while it runs."""
+async def _stop_reason(server: grpc.aio.Server) -> str | None:
+    """Wait briefly for the server to stop. Returns the reason, or None if it is still running."""
     try:
-        still_runs = await server.wait_for_termination(_LOOK_S)
+        still_runs = await server.wait_for_termination(_POLL_S)
     except Exception as error:
         return repr(error)
     return None if still_runs else "it was stopped"
@@ -227,8 +232,8 @@ class _Side(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = made = cast("asyncio.Transport", transport)
-        made.set_write_buffer_limits(_WRITE_HIGH_BYTES)
+        self._transport = connection = cast("asyncio.Transport", transport)
+        connection.set_write_buffer_limits(_WRITE_HIGH_BYTES)
 
     def buffer_at_most(self, size: int) -> None:
         if self._transport is not None:
@@ -260,15 +265,16 @@ class _Client(_Side):
         self._opening = opening
         self._port = port
         self._name = f"keelfs-{secrets.token_hex(16)}"
-        self._caller = RemoteCaller("")  # for whom the connection counts; a token here authenticates no call
+        self._caller = RemoteCaller("")  # used only for limits; the gate authenticates each call
         self._first_head: FirstHead | None = None  # while the client has shown neither a certificate nor a valid token
-        self._withheld = bytearray()  # what it has sent meanwhile
+        self._withheld = bytearray()  # data received until then
         self._is_closing = False
         self._has_chosen = not port.has_dashboard  # between the dashboard and gRPC
         self._is_browser = False
         self._heads = RequestHeads()
         self._counted_bytes = 0
-        self._streams_max = 0  # to add to gRPC's first frame; its own option would apply to all connections
+        # The stream limit to inject into gRPC's first frame. gRPC's own option would apply to all connections alike.
+        self._streams_max = 0
         self._server = _Server(self)
         self._early: bytes | None = b""  # received before the connection to gRPC was made; None afterwards
         self._deadline = Alarm(self.abort)
@@ -288,24 +294,24 @@ class _Client(_Side):
             self.abort()
             return
         if self._has_chosen:
-            self._port.reaching.start(self._reach(self._name, self._port.path))
+            self._port.reaching.start(self._connect_backend(self._name, self._port.path))
 
     def _choose(self, first: bytes) -> None:
         """Decide between the dashboard and gRPC."""
         self._has_chosen, self._is_browser = True, first.startswith(_HTTP1_METHODS)
         if self._is_browser:  # the dashboard reads the client's address from the name
             name = f"{self._name} {self._caller.address}"
-            self._port.reaching.start(self._reach(name, self._port.dashboard_path))
+            self._port.reaching.start(self._connect_backend(name, self._port.dashboard_path))
         else:
-            self._port.reaching.start(self._reach(self._name, self._port.path))
+            self._port.reaching.start(self._connect_backend(self._name, self._port.path))
 
-    async def _reach(self, name: str, path: str) -> None:
+    async def _connect_backend(self, name: str, path: str) -> None:
         """Connect to gRPC or the dashboard, then read."""
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as own:
-                own.bind(f"\0{name}")
-                own.connect(path)  # a Unix socket connects at once, or fails
-                connected = socket.socket(fileno=own.detach())
+            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as unix_socket:
+                unix_socket.bind(f"\0{name}")
+                unix_socket.connect(path)  # a Unix socket connects at once, or fails
+                connected = socket.socket(fileno=unix_socket.detach())
             await asyncio.get_running_loop().create_unix_connection(lambda: self._server, sock=connected)
         except OSError as error:
             if self._is_browser:
@@ -342,7 +348,7 @@ class _Client(_Side):
             if self._first_head is not None:
                 self._withhold(self._first_head, data)
                 return
-            passed = self._heads.passable(data)
+            forwardable = self._heads.passable(data)
         except BadHead as error:
             self._port.refused(self._opening.peer, str(error), type(error).__name__)
             if isinstance(error, NotHttp2):
@@ -357,25 +363,27 @@ class _Client(_Side):
         if self._heads.begun and self._deadline.is_set and self._caller.token is None:
             self._deadline.cancel()
             self._opening.settled()
-        if passed:
-            self._server.write(passed)
+        if forwardable:
+            self._server.write(forwardable)
 
     def reply(self, data: bytes) -> None:
         """Pass on data from gRPC or the dashboard."""
         if self._transport is not None and not self._is_browser:
             if self._streams_max:
-                data, self._streams_max = limit_streams(data, self._streams_max), 0
+                data = limit_streams(data, self._streams_max)
+                self._streams_max = 0
             self._heads.note_replies(data)
             self._count_unfinished()
         self.write(data)
 
     def _count_unfinished(self) -> bool:
-        more, self._counted_bytes = self._heads.unfinished_bytes - self._counted_bytes, self._heads.unfinished_bytes
-        return not more or self._hold(more)
+        delta_bytes = self._heads.unfinished_bytes - self._counted_bytes
+        self._counted_bytes = self._heads.unfinished_bytes
+        return not delta_bytes or self._hold(delta_bytes)
 
-    def _hold(self, more: int) -> bool:
-        """Count more or fewer bytes of unfinished requests. Beyond the limit, abort the connection and return False."""
-        if not (fits := self._port.hold(self._caller, more)):
+    def _hold(self, delta_bytes: int) -> bool:
+        """Adjust the bytes of unfinished requests. If they exceed the limit, abort the connection and return False."""
+        if not (fits := self._port.hold(self._caller, delta_bytes)):
             self._port.refused(self._opening.peer, "its identity has too many bytes of unfinished requests")
             self.abort()
         return fits
@@ -389,7 +397,7 @@ class _Client(_Side):
             self._hold(-HEAD_BYTES_MAX - size)
 
     def _withhold(self, head: FirstHead, data: bytes) -> None:
-        """Keep data from gRPC, and have the token checked once it has arrived. Raises BadHead."""
+        """Buffer data instead of forwarding it, and start checking the token once it has arrived. Raises BadHead."""
         self._withheld += data
         if head.begun:
             self.pause()
@@ -405,7 +413,8 @@ class _Client(_Side):
                 return
             self._port.add_bearer(self, bearer)
         except AdminError as error:
-            # The client closes, or the deadline does. Closing now could reset the connection before it has read the answer.
+            # Leave closing to the client or the deadline. Closing now could reset the connection before the client reads the
+            # answer.
             self._is_closing, self._opening.is_served = True, False
             self._server.pause()
             self.write(head.refusal(code_of(error).value[0], error))
@@ -418,7 +427,7 @@ class _Client(_Side):
         self.data_received(withheld)
 
     def close_unless_renewed(self) -> None:
-        """Give the client as long to show a new token as it had for its first."""
+        """Close the connection unless the client presents a new token within the opening timeout."""
         self._deadline.set(self._opening.limits.opening_s)
 
     def _on_authorized(self, caller: RemoteCaller) -> None:
@@ -441,7 +450,10 @@ class _Client(_Side):
         self._server.abort()  # closing would wait forever if the other process does not read
 
     def hold_back(self) -> None:
-        """Pause reading. Abort a browser instead: none sends that much, and a paused connection would not notice its end."""
+        """Apply backpressure by pausing reads.
+
+        A browser is aborted instead: no real one sends that much, and a paused connection would not notice a disconnect.
+        """
         if self._is_browser:
             self.abort()
         else:

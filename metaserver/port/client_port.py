@@ -4,17 +4,17 @@
     Stream.wake -> (once per loop iteration) _flush -> transport
 
 Rules
- - Reading pauses while the client has too much under way (`wait_for_capacity`), and writing while it does not read. All
+ - Reading pauses while the client has too much in flight (`wait_for_capacity`), and writing while it does not read. All
    buffers are bounded, and counted: by the port before the attach, and by the stream's lane afterwards (session/turns.py).
- - The transport gets answers in small pieces. TLS never shrinks its buffers, and they could not be freed or counted.
+ - Answers go to the transport in small pieces. TLS never shrinks its buffers, so large writes would pin uncounted memory.
  - A stream stays with the SessionStreams that accepted it, even if this node loses the leadership. After an ending that
-   `stays`, the connection takes another attach.
+   `stays`, the connection accepts another attach.
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
    limited memory. A standby (standbys.py) has no time limit. A settled connection without a stream becomes an opening again
    when it buffers more than _ATTACH_BYTES.
  - Every client is told why its connection ends, in a last frame with `end`. With TLS, a node that cannot serve sends only
    REDIRECTS_PER_S clients a second to the leader.
- - A connection that does not read its last bytes is cut after LINGER_S.
+ - A connection that does not read its last bytes is aborted after LINGER_S.
 """
 
 from __future__ import annotations
@@ -50,16 +50,16 @@ _TLS_HANDSHAKE: Final = b"\x16\x03"
 _WRONG_PORT: Final = "this is the port for clients of a KeelFS metadata server; gRPC is served on its administration port"
 _WRITE_HIGH_BYTES: Final = 64 << 10
 _PIECE_BYTES: Final = 64 << 10
-_ATTACH_BYTES: Final = 32 << 10  # of whole frames, which an opening may always have
-_TLS_READ_BYTES: Final = 256 << 10  # up to which each of the two receive buffers of TLS grows
-_FRAME_BYTES: Final = 40  # memory of a held frame beyond its length
+_ATTACH_BYTES: Final = 32 << 10  # an opening may always buffer this many bytes of complete frames
+_TLS_READ_BYTES: Final = 256 << 10  # the maximum size of each of TLS's two receive buffers
+_FRAME_BYTES: Final = 40  # memory overhead of a buffered frame
 REDIRECTS_PER_S: Final = 64
-#: On connections that are open already, the mounts of a dead node attach in the same millisecond. A thousand attaches would
-#: stop the event loop for longer than an election timeout. So they begin in batches. At this pace, half of all sessions
-#: have begun before their clients try another node (dialer.py).
+#: When a node dies, its mounts all attach at once on connections that are already open. A thousand attaches would block the
+#: event loop for longer than an election timeout, so they start in batches. At this pace, half of all sessions start attaching
+#: before their clients try another node (dialer.py).
 ATTACH_BATCH: Final = 32
 _ATTACH_BATCH_S: Final = 0.05
-_ATTACH_TAG: Final = ClientFrame(attach=Attach()).SerializeToString()[:-1]  # with which only a frame with `attach` begins
+_ATTACH_TAG: Final = ClientFrame(attach=Attach()).SerializeToString()[:-1]  # the prefix that identifies an attach frame
 _STANDBY_TAG: Final = ClientFrame(standby=Standby()).SerializeToString()[:-1]
 _STANDS_BY: Final = Ending(End.OK, "standby", "", stays=True)
 _NO_STANDBY: Final = Ending(End.UNAVAILABLE, "failed", "this node cannot stand by for the session; try another one")
@@ -80,7 +80,7 @@ class ServingNode(Protocol):
     def current(self) -> SessionStreams | Ending: ...
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None: ...
     async def reaches_leader(self) -> bool: ...
-    def is_own_node(self, who: caller.RemoteCaller, /) -> bool: ...
+    def is_own_node(self, client: caller.RemoteCaller, /) -> bool: ...
     def downlinks(self) -> Downlinks | None: ...
     def may_stand_by(self, session: int, secret: bytes) -> bool: ...
 
@@ -94,18 +94,18 @@ class FramedListener(Listener):
         on_fatal: Callable[[BaseException], None],
         tls: Callable[[], ssl.SSLContext] | None = None,
         limits: PortLimits | None = None,
-        refer: Refer = lambda raw, who: None,
+        refer: Refer = lambda raw, client: None,
         tunnel_tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
         super().__init__(lambda opening: _Connection(self, opening), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls)
         self.refusals: Final = _Refusals()
-        self.waits: Final = BackgroundTasks()  # of the connections: for a session, or for room
+        self.waits: Final = BackgroundTasks()  # connections waiting for an attach or for capacity
         self.node: Final = node
         self.standbys: Final = Standbys(node.may_stand_by)
         self.refused.update(dict.fromkeys(_REFUSED, 0))
         self._refer = refer
         self._tunnel_tls = tunnel_tls
-        self._redirects = (0, 0)  # a second, and how many it has had
+        self._redirects = (0, 0)  # (current second, redirects in that second)
         self._batch = asyncio.Semaphore(ATTACH_BATCH)
 
     async def close(self, grace_s: float) -> None:
@@ -118,8 +118,11 @@ class FramedListener(Listener):
         return self.standbys.close_one()
 
     def _sheds(self) -> bool:
-        """Whether to drop new connections without a TLS handshake. After a failover, thousands of clients ask a node that does
-        not lead, and they try the next one even without its answer."""
+        """Whether to drop new connections without a TLS handshake.
+
+        After a failover, thousands of clients contact a node that is not the leader. They try the next node even without a
+        redirect.
+        """
         return self._tls is not None and isinstance(self.node.current(), Ending) and self._redirected() >= REDIRECTS_PER_S
 
     def _redirected(self) -> int:
@@ -132,36 +135,43 @@ class FramedListener(Listener):
         asyncio.get_running_loop().call_later(_ATTACH_BATCH_S, self._batch.release)
 
     async def begin(
-        self, raw: bytes, who: caller.RemoteCaller
+        self, raw: bytes, client: caller.RemoteCaller
     ) -> tuple[SessionStreams, LiveSession, Stream] | tunnel.Target | Ending:
-        """Attach a client with its first frame: as the leader, or else as a proxy. Or say where its tunnel leads."""
-        own = self.node.current()
-        if own is not STARTING and (referral := self._refer(raw, who)) is not None:
+        """Attach a client from its first frame, as the leader or else as a proxy.
+
+        Returns the attached stream with its handler and session, or a tunnel target, or the ending that refuses the client.
+        """
+        as_leader = self.node.current()
+        if as_leader is not STARTING and (referral := self._refer(raw, client)) is not None:
             return referral
-        attach, is_detour = _attach_in(raw) if isinstance(own, Ending) else Attach(), False
-        if attach.detour:  # if the leader is dead, the client had better wait for the next one
+        attach = _attach_in(raw) if isinstance(as_leader, Ending) else Attach()
+        is_detour = False
+        # A detour needs a live leader. If the leader is dead, the client should wait for the next one instead.
+        if attach.detour:
             is_detour = await self.node.reaches_leader()
-            own = self.node.current()
-        streams = None if isinstance(own, Ending) else own
+            as_leader = self.node.current()
+        streams = None if isinstance(as_leader, Ending) else as_leader
         suits_proxy = attach.acknowledges and not attach.relayed
         if streams is None and suits_proxy and (attach.any_node or attach.any_proxy or is_detour):
             streams = self.node.proxy(if_in_use=not (attach.any_node or is_detour))
         if streams is None:
-            assert isinstance(own, Ending)
-            if is_detour and own.leader:
-                return tunnel.Target(own.leader, self._tunnel_tls() if self._tunnel_tls else None)
-            return self._redirect(own)
-        begun = await streams.begin(raw, who)
-        if not isinstance(begun, Ending):
-            return streams, *begun
-        if (referral := self._refer(raw, who)) is not None:  # the state has changed meanwhile
+            assert isinstance(as_leader, Ending)
+            if is_detour and as_leader.leader:
+                return tunnel.Target(as_leader.leader, self._tunnel_tls() if self._tunnel_tls else None)
+            return self._redirect(as_leader)
+        outcome = await streams.begin(raw, client)
+        if not isinstance(outcome, Ending):
+            return streams, *outcome
+        if (referral := self._refer(raw, client)) is not None:  # the state has changed meanwhile
             return referral
-        # A proxy's state may be too old for other verdicts, unless it has just caught up for a detour.
-        if isinstance(own, Ending) and begun.reason not in ("no-session", "gone-back") and not is_detour:
-            return own  # it does not count for `_sheds`: the mounts that it would turn away would all go to the leader
-        if begun.reason in _REFUSED:
-            self.refused[begun.reason] += 1
-        return begun
+        # A proxy's other refusals may be due to stale state, unless it has just caught up for a detour. Send the client to the
+        # leader instead.
+        if isinstance(as_leader, Ending) and outcome.reason not in ("no-session", "gone-back") and not is_detour:
+            # Do not count this redirect for `_sheds`, or the mounts that this proxy then sheds would all go to the leader.
+            return as_leader
+        if outcome.reason in _REFUSED:
+            self.refused[outcome.reason] += 1
+        return outcome
 
     def _redirect(self, ending: Ending) -> Ending:
         self._redirects = int(time.monotonic()), self._redirected() + 1
@@ -189,7 +199,7 @@ class _Refusals:
 
 
 class _Connection(asyncio.Protocol):
-    """One connection."""
+    """One client connection, from its first frame until it closes or becomes a link or a tunnel."""
 
     def __init__(self, port: FramedListener, opening: Opening) -> None:
         self._port = port
@@ -197,25 +207,25 @@ class _Connection(asyncio.Protocol):
         self._opening = opening
         self._loop = asyncio.get_running_loop()
         self._deframer = Deframer(CLIENT_FRAME_BYTES_MAX)
-        self._transport: asyncio.Transport  # since `connection_made`
-        self._caller: caller.RemoteCaller  # the same
-        self._follower: caller.RemoteCaller | None = None  # through whose tunnel the caller has come
-        self._streams: SessionStreams | None = None  # that has accepted the client
+        self._transport: asyncio.Transport  # set in `connection_made`
+        self._caller: caller.RemoteCaller  # set in `connection_made`
+        self._follower: caller.RemoteCaller | None = None  # the node that tunnels this connection, if any
+        self._streams: SessionStreams | None = None  # the handler that accepted the client
         self._session: LiveSession | None = None
         self._stream: Stream | None = None
         self._held: deque[bytes] = deque()  # frames that wait until there is room
-        self._held_bytes = 0  # at most; with the first frame until it is answered
+        self._held_bytes = 0  # an upper bound; includes the first frame until it is answered
         self._unsent: deque[memoryview] = deque()  # pieces of frames
-        self._waiting: asyncio.Task[None] | None = None  # for the session, or for room
+        self._waiting: asyncio.Task[None] | None = None  # waits for the attach or for capacity
         self._flush_due = False
         self._blocked = False  # the client does not read
         self._ended = False
         self._lingers = False
         self._is_greeted = False  # MAGIC was sent
-        self._standby_of = 0  # a session
+        self._standby_of = 0  # the session for which this is a standby connection, or 0
         self._timer: asyncio.TimerHandle | None = None
 
-    # the transport's calls
+    # transport callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -240,7 +250,7 @@ class _Connection(asyncio.Protocol):
             return
         self._held += frames
         if self._stream is None:
-            self._hold()
+            self._handle_unattached()
         elif self._waiting is None:
             self._take_held()
         else:
@@ -265,21 +275,22 @@ class _Connection(asyncio.Protocol):
         self._opening.gone()
         self._port.standbys.remove(self._standby_of, self)
         self._free()
+        # Never cancel an attach that has begun. Its session may already be in the log, and must be registered.
         if self._waiting is not None and (self._session is not None or self._standby_of):
-            self._waiting.cancel()  # an attach continues: its session may be in the log already and must become known
+            self._waiting.cancel()
         self._leave()
 
     # frames
 
-    def _hold(self) -> None:
-        """Attach with the first frame. Keep the others until they can be handled."""
+    def _handle_unattached(self) -> None:
+        """Handle frames while there is no stream: act on the first one, and buffer the others."""
         if self._waiting is None and not self._is_greeted and self._held and self._held[0].startswith(tunnel.TAG):
             self._accept_tunnel()
         while self._is_greeted and self._waiting is None and self._held and not self._held[0].startswith(_ATTACH_TAG):
             if self._standby_of:
                 self._end(broken("only `attach` may follow `standby`"))
                 return
-            self._held.popleft()  # of the stream before
+            self._held.popleft()  # a leftover frame of the previous stream
         if self._waiting is None and self._held:
             if self._timer is not None:
                 self._timer.cancel()
@@ -293,7 +304,7 @@ class _Connection(asyncio.Protocol):
             self._has_capacity()
 
     def _accept_tunnel(self) -> None:
-        """Treat the connection as that of the client whom a follower names."""
+        """Accept a follower's tunnel, and treat the connection as coming from the client that its first frame names."""
         is_allowed = self._follower is None and self._port.node.is_own_node(self._caller)
         if is_allowed and (client := tunnel.client_of(self._held.popleft())) is not None:
             self._follower, self._caller = self._caller, client
@@ -315,25 +326,25 @@ class _Connection(asyncio.Protocol):
             return
         self._opening.settled()
         self._held.popleft()
-        following = b"".join(map(framed, self._held)) + self._deframer.rest()
-        downlinks.accept(self._transport, self._caller, self._opening.gone).data_received(following)
+        remaining_data = b"".join(map(framed, self._held)) + self._deframer.rest()
+        downlinks.accept(self._transport, self._caller, self._opening.gone).data_received(remaining_data)
 
     def _stand_by(self) -> None:
         try:
-            asked = wire.decode_frame(self._held.popleft()).standby
+            standby = wire.decode_frame(self._held.popleft()).standby
         except wire.FrameError as error:
             self._end(broken(str(error)))
             return
-        if not self._port.standbys.add(asked.session, asked.secret, self):
+        if not self._port.standbys.add(standby.session, standby.secret, self):
             self._end(_NO_STANDBY)
             return
-        self._standby_of = asked.session
+        self._standby_of = standby.session
         self._opening.settled()
         self._transport.write(self._greeting() + framed(_STANDS_BY.frame()))
-        self._hold()
+        self._handle_unattached()
 
     def _has_capacity(self) -> bool:
-        """Count the memory of an opening, and end it if the port has too much."""
+        """Account for an opening's memory. If the port's limit is exceeded, end the connection and return False."""
         self._count_held()
         if self._held_bytes + self._deframer.held_bytes > _ATTACH_BYTES:
             self._opening.reopened()  # nothing else counts the memory of a settled connection without a stream
@@ -343,17 +354,17 @@ class _Connection(asyncio.Protocol):
 
     def _count_held(self) -> None:
         self._held_bytes = sum(map(len, self._held)) + _FRAME_BYTES * len(self._held) if self._held else 0
-        self._count()
+        self._report_memory()
 
-    def _count(self) -> None:
-        """Tell the lane what the connection holds. That may end it."""
+    def _report_memory(self) -> None:
+        """Report the connection's buffered bytes to the stream's lane, which may shed the stream."""
         if (stream := self._stream) is not None:
             unsent = _PIECE_BYTES * len(self._unsent) + stream.backlog_bytes + _WRITE_HIGH_BYTES if self._blocked else 0
             received = self._held_bytes + self._deframer.held_bytes
             stream.lane.buffer(received + 2 * min(received, _TLS_READ_BYTES) + unsent)
 
     def _on_shed(self) -> None:
-        """Stop reading and free the buffers of a stream that was shed. A client in mid-frame cannot be told why."""
+        """Stop reading and free the buffers of a shed stream. If a frame is partly sent, abort without sending the reason."""
         self._refusals.note("a client was disconnected", "memory", peer=self._opening.peer)
         if self._blocked or self._unsent:
             self._ended = True
@@ -371,31 +382,33 @@ class _Connection(asyncio.Protocol):
         self._waiting = self._port.waits.start(body)
         self._waiting.add_done_callback(self._abort_if_failed)
 
-    def _abort_if_failed(self, waited: asyncio.Task[None]) -> None:
-        if not waited.cancelled() and waited.exception() is not None:
+    def _abort_if_failed(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and task.exception() is not None:
             self.abort()  # nothing would resume reading
 
     async def _attach(self, raw: bytes) -> None:
-        streams, session = self._streams, self._session  # of the stream before. The next may be with other SessionStreams
+        # These belong to the previous stream, if any. The new stream may get a different handler.
+        streams, session = self._streams, self._session
         if streams is not None and session is not None:
             streams.forget_former(session.id)
         self._session, self._opening.is_served = None, True
-        if self._is_greeted:  # no handshake has slowed it down
+        if self._is_greeted:  # a reused connection, so no TLS handshake has paced this attach
             await self._port.attach_turn()
             self._port.standbys.remove(self._standby_of, self)
             self._standby_of = 0
-        begun = await self._port.begin(raw, self._caller)
+        outcome = await self._port.begin(raw, self._caller)
         if streams is not None and session is not None:
             streams.reattached(session.id)
-        if isinstance(begun, tunnel.Target):
-            await self._become_tunnel(begun)
+        if isinstance(outcome, tunnel.Target):
+            await self._become_tunnel(outcome)
             return
         self._waiting, self._opening.is_served = None, False
-        if isinstance(begun, Ending):
-            self._end(begun)
+        if isinstance(outcome, Ending):
+            self._end(outcome)
             return
         self._opening.settled()
-        self._streams, self._session, self._stream = begun
+        self._streams, self._session, self._stream = outcome
+        # The connection may have closed during the attach. Nothing else would end the new stream then.
         if self._ended:
             self._leave()
             return
@@ -447,13 +460,15 @@ class _Connection(asyncio.Protocol):
                 if len(raw) <= _PIECE_BYTES and not self._blocked:
                     self._transport.write(raw)
                 else:
-                    self._unsent += [memoryview(raw)[at : at + _PIECE_BYTES] for at in range(0, len(raw), _PIECE_BYTES)]
+                    self._unsent += [
+                        memoryview(raw)[start : start + _PIECE_BYTES] for start in range(0, len(raw), _PIECE_BYTES)
+                    ]
                     self._send_pieces()
             stream.relieve()
             if stream.ending is not None and not self._unsent:
                 self._end(stream.ending)
         if self._blocked or stream.lane.memory_bytes:
-            self._count()
+            self._report_memory()
         if stream.ending is not None and self._stream is stream:
             self._linger()
 
@@ -478,12 +493,12 @@ class _Connection(asyncio.Protocol):
             return
         if ending.code in (End.INVALID_ARGUMENT, End.RESOURCE_EXHAUSTED):
             self._refusals.note("a client was refused", ending.reason, peer=self._opening.peer, detail=ending.detail)
-        last = self._greeting() + framed(ending.frame())
+        last_frame = self._greeting() + framed(ending.frame())
         if ending.stays and not self._lingers:
             self._await_attach()
-            self._transport.write(last)
+            self._transport.write(last_frame)
         else:
-            self._close(last)
+            self._close(last_frame)
 
     def _greeting(self) -> bytes:
         was_greeted, self._is_greeted = self._is_greeted, True
@@ -510,15 +525,15 @@ class _Connection(asyncio.Protocol):
             self._end(broken(_WRONG_PORT))
 
     def _too_slow(self) -> None:
-        self._end(Ending(End.UNAVAILABLE, "failed", f"nothing was asked for within {self._opening.limits.opening_s:g} s"))
+        self._end(Ending(End.UNAVAILABLE, "failed", f"no request arrived within {self._opening.limits.opening_s:g} s"))
 
-    def _close(self, last: bytes) -> None:
+    def _close(self, last_frame: bytes) -> None:
         self._ended = True
         self._opening.hold(0)
         self._free()
         self._leave()
-        if last:
-            self._transport.write(last)
+        if last_frame:
+            self._transport.write(last_frame)
         self._transport.close()
         self._linger()
 
@@ -530,13 +545,14 @@ class _Connection(asyncio.Protocol):
         self._set_deadline(LINGER_S, self.abort)
 
     def _set_deadline(self, seconds: float, action: Callable[[], None]) -> None:
-        """Replace the deadline. An Alarm would form a cycle, and keep the TLS buffers until the next full collection."""
+        """Replace the deadline. This avoids Alarm, whose reference cycle would keep the TLS buffers until the next full GC."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self._loop.call_later(seconds, action)
 
     def _leave(self) -> None:
-        streams, session, stream, self._stream = self._streams, self._session, self._stream, None
+        streams, session, stream = self._streams, self._session, self._stream
+        self._stream = None
         if streams is None or session is None or stream is None:
             return
         stream.wake = stream.lane.on_shed = lambda: None

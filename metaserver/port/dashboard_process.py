@@ -11,14 +11,14 @@ from keelfs.metaserver.config import DASHBOARD_SOCKET, SOCKETS, ServerConfig
 
 _log = get_logger(__name__)
 
-_AGAIN_S: Final = 5.0
+_RESTART_DELAY_S: Final = 5.0
 
 
 async def supervise(config: ServerConfig, admin: str) -> None:
-    """Run until cancelled. `admin`: the address of this node's admin port."""
+    """Run and restart the dashboard's process until cancelled. `admin` is the address of this node's admin port."""
     path = config.data_dir.absolute() / SOCKETS / DASHBOARD_SOCKET
     command = [*config.dashboard_command, "--admin", config.advertise_admin or admin, "--socket", str(path)]
-    if config.tls is not None:  # each login still has to allow them. Without TLS there are no logins
+    if config.tls is not None:  # actions must be authorized by a login, and logins need TLS
         command.append("--allow-actions")
     while True:
         try:
@@ -27,4 +27,4 @@ async def supervise(config: ServerConfig, admin: str) -> None:
         except OSError as error:
             reason = str(error)
         _log.warning("the dashboard has ended; restarting it", reason=reason)
-        await asyncio.sleep(_AGAIN_S)
+        await asyncio.sleep(_RESTART_DELAY_S)

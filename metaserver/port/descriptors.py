@@ -16,7 +16,7 @@ from keelfs.metaserver.port.listener import PortLimits
 _log = get_logger(__name__)
 
 RESERVED: Final = 512
-ENOUGH: Final = 4224  # for SESSIONS_MIN
+ENOUGH: Final = 4224  # the descriptors that SESSIONS_MIN sessions need
 SESSIONS_MIN: Final = 1024
 ADMIN_COST: Final = 3  # descriptors per connection to the admin port (admin_port.py)
 _ADMIN: Final = PortLimits(settled=512, openings=128)
@@ -28,30 +28,30 @@ class DescriptorShares(NamedTuple):
     admin: PortLimits
 
 
-def sessions(wanted: int, limit: int) -> int:
-    """How many of the wanted sessions a server with `limit` descriptors accepts. The ports' other limits come first."""
-    most = SESSIONS_MIN + max(limit - ENOUGH, 0)
-    if wanted > most:
-        _log.warning("too few file descriptors for --max-sessions; raise LimitNOFILE", limit=limit, sessions=most)
-    return min(wanted, most)
+def sessions(requested: int, limit: int) -> int:
+    """Return how many of the `requested` sessions fit into `limit` descriptors, after the ports' other needs."""
+    sessions_max = SESSIONS_MIN + max(limit - ENOUGH, 0)
+    if requested > sessions_max:
+        _log.warning("too few file descriptors for --max-sessions; raise LimitNOFILE", limit=limit, sessions=sessions_max)
+    return min(requested, sessions_max)
 
 
 def shares(config: ServerConfig, limit: int) -> DescriptorShares:
     """The limits of the ports for `limit` descriptors, scaled down in proportion when there are too few."""
     clients = PortLimits(settled=config.sessions_max + _REPLACED_MAX)
-    wanted = _most(clients) + ADMIN_COST * _most(_ADMIN)
-    there = limit - min(RESERVED, limit // 2)
-    if there >= wanted:
+    needed = _connections_max(clients) + ADMIN_COST * _connections_max(_ADMIN)
+    available = limit - min(RESERVED, limit // 2)
+    if available >= needed:
         return DescriptorShares(clients, _ADMIN)
     _log.warning(
         "too few file descriptors: the ports accept fewer connections than configured; raise LimitNOFILE",
         limit=limit,
-        wanted=wanted + RESERVED,
+        wanted=needed + RESERVED,
     )
-    return DescriptorShares(*(_scaled(limits, there / wanted) for limits in (clients, _ADMIN)))
+    return DescriptorShares(*(_scaled(limits, available / needed) for limits in (clients, _ADMIN)))
 
 
-def _most(limits: PortLimits) -> int:
+def _connections_max(limits: PortLimits) -> int:
     return limits.settled + limits.openings
 
 

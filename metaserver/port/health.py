@@ -1,7 +1,7 @@
-"""What health checks are told: that a node serves clients, and that it can be administered.
+"""The gRPC health service, which reports whether a node serves clients and whether it can be administered.
 
-"" is SERVING only at the leader. Meta and Admin are SERVING on every node that knows a leader
-and whose state is nearly as new as the log that it knows of.
+The service "" is SERVING only on the leader. Meta and Admin are SERVING on every node that knows a leader and has applied
+nearly all entries that it knows to be committed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from keelfs.metaserver.port.ports import ADMIN_SERVICE, META_SERVICE
 from keelfs.raft.api import ReplicatorStatus
 
 INTERVAL_S: Final = 0.25
-#: Entries that a state may be behind: a second or two of load.
+#: How many entries a healthy node may lag: a second or two under load.
 LAG_MAX: Final = 10_000
 
 _SERVING: Final = health_pb2.HealthCheckResponse.SERVING
@@ -34,7 +34,10 @@ def can_vote(status: ReplicatorStatus) -> bool:
 
 
 class _Answers(health.aio.HealthServicer):  # type: ignore[misc]
-    """The library's Watch writes under a lock that `set` needs. So one client that does not read would freeze the answers."""
+    """A health servicer with a lock-free Watch.
+
+    The library's Watch writes under a lock that `set` needs, so one client that does not read would block all updates.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,13 +48,14 @@ class _Answers(health.aio.HealthServicer):  # type: ignore[misc]
         self._changed = asyncio.Event()
 
     async def Watch(self, request: health_pb2.HealthCheckRequest, context: Any) -> AsyncIterator[Any]:
-        sent = None
+        last_status = None
         while True:
             status = self._server_status.get(request.service, health_pb2.HealthCheckResponse.SERVICE_UNKNOWN)
-            if status == sent:
+            if status == last_status:
                 await self._changed.wait()
             else:
-                yield health_pb2.HealthCheckResponse(status=(sent := status))
+                last_status = status
+                yield health_pb2.HealthCheckResponse(status=status)
 
 
 class HealthService:
@@ -59,18 +63,18 @@ class HealthService:
 
     def __init__(self) -> None:
         self.answers = _Answers()
-        self._told: tuple[bool, bool] | None = None
+        self._current: tuple[bool, bool] | None = None
 
     async def tell(self, *, clients: bool, admin: bool) -> None:
         """Set whether clients are served and whether the node can be administered."""
-        if self._told == (clients, admin):
+        if self._current == (clients, admin):
             return
-        self._told = (clients, admin)
+        self._current = (clients, admin)
         for service, serving in (("", clients), (META_SERVICE, admin), (ADMIN_SERVICE, admin)):
             await self.answers.set(service, _SERVING if serving else _NOT_SERVING)
         self.answers.wake_watchers()
 
     async def stop(self) -> None:
-        """Answer NOT_SERVING from now on, whatever `tell` says."""
+        """Answer NOT_SERVING from now on, ignoring later calls of `tell`."""
         await self.answers.enter_graceful_shutdown()
         self.answers.wake_watchers()

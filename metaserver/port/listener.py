@@ -1,10 +1,10 @@
 """A TCP port: accepts connections within limits, with or without TLS, and creates a protocol for each.
 
-- A new connection is an *opening* until its protocol reports it as settled. Openings are limited in number and memory. At
-  a limit, the source with the most loses one. A source is a certificate's name, or none, and within that an IP address.
+- A new connection is an *opening* until its protocol reports it as settled. Openings are limited in number and memory. At a
+  limit, one opening of the heaviest source is evicted. Sources are grouped by certificate name, and then by IP address.
 - A crowd of honest clients, as after a failover, is not displaced but waits in the kernel's queue: see `_make_room`.
-- Settled connections have a limit of their own. Beyond it, a new connection replaces a spare one, or is closed at once.
-  A protocol can limit a name to half.
+- Settled connections have a limit of their own. Beyond it, a new connection replaces a spare one, or is closed at once. A
+  protocol can limit each certificate name to half of these connections.
 - When the process has no file descriptors left, the port pauses and tries again.
 - The TLS context is requested for every connection, so renewed certificates take effect.
 - An unexpected exception while accepting is reported to `on_fatal`, so that the port does not die unnoticed.
@@ -31,21 +31,22 @@ from keelfs.raft.consensus.notices import Notices
 _log = get_logger(__name__)
 
 LINGER_S: Final = 5.0
-#: With thousands of connections, an iteration of the event loop takes long. One accept in each would starve new clients.
+#: Accept one more connection per loop iteration for every this many open ones. With thousands of connections, iterations are
+#: slow, and a single accept in each would starve new clients.
 _OPEN_PER_ACCEPT: Final = 256
-_ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept: no descriptors are left, mostly
+_ACCEPT_PAUSE_S: Final = 0.1  # after a failed accept, usually for lack of descriptors
 _RESET: Final = struct.pack("ii", 1, 0)  # closing then sends a reset, after which clients try again
 _CROWD_PAUSE_S: Final = 0.02
-CROWD_PATIENCE_S: Final = 5.0  # an opening that is older may be displaced in any case
+CROWD_TIMEOUT_S: Final = 5.0  # an opening older than this can always be evicted
 #: An opening that waits for its client gets this long, plus _TURNS times the event loop's delay.
-CLIENT_PATIENCE_S: Final = 0.5
+CLIENT_TIMEOUT_S: Final = 0.5
 _TURNS: Final = 10
 _FLOOD_SHARE: Final = 8  # a source with more than an eighth of the openings is a flood, not a crowd
 
 
 @dataclass(frozen=True, slots=True)
 class PortLimits:
-    settled: int = 2048  # connections beyond their opening
+    settled: int = 2048  # connections that are no longer openings
     openings: int = 512
     opening_s: float = 10.0  # for the first request, and as long again for the TLS handshake before it
     opening_bytes: int = 64 << 20  # buffered for all openings together
@@ -53,7 +54,7 @@ class PortLimits:
 
 
 class Listener:
-    """A TCP port. Call `start`, and `close` at the end in any case. `make` creates the protocol of a new connection."""
+    """A TCP port. Call `start`, and always call `close` when done. `make` creates the protocol for a new connection."""
 
     def __init__(
         self,
@@ -74,23 +75,23 @@ class Listener:
         self._openings: dict[Opening, int] = {}  # with their buffered bytes, the oldest first
         self._names: dict[Opening, str] = {}
         self._opening_bytes = 0
-        self._late_s = 0.0  # how late the last pause ended
-        self._shaking = BackgroundTasks()
+        self._late_s = 0.0  # event loop delay, measured at the end of the last pause
+        self._handshakes = BackgroundTasks()
         self._transports: set[asyncio.Transport] = set()
         self._all_gone: asyncio.Future[None] | None = None
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen; the address in use. Port 0 takes a free one. Raises OSError."""
+        """Start listening, and return the bound address. Port 0 picks a free port. Raises OSError."""
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        for family, _, _, _, where in dict.fromkeys(found):
+        address_infos = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        for family, _, _, _, address in dict.fromkeys(address_infos):
             listening = socket.socket(family, socket.SOCK_STREAM)
             self._sockets.append(listening)
             listening.setblocking(False)
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
                 listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
-            listening.bind((where[0], port, *where[2:]))
+            listening.bind((address[0], port, *address[2:]))
             port = listening.getsockname()[1]
             listening.listen(self.limits.backlog)
         for listening in self._sockets:
@@ -99,7 +100,8 @@ class Listener:
 
     async def close(self, grace_s: float) -> None:
         """Stop accepting. Connections that are closing have `grace_s` to send their buffers."""
-        loop, sockets, self._sockets = asyncio.get_running_loop(), self._sockets, []
+        loop = asyncio.get_running_loop()
+        sockets, self._sockets = self._sockets, []
         for listening in sockets:
             loop.remove_reader(listening)
             listening.close()
@@ -110,7 +112,7 @@ class Listener:
             await asyncio.wait([self._all_gone], timeout=grace_s)
         for transport in tuple(self._transports):
             transport.abort()
-        await self._shaking.wait()
+        await self._handshakes.wait()
 
     def counts(self) -> tuple[int, int, int]:
         """The number of openings, of connections (openings after their TLS handshake included), and of bytes buffered for
@@ -126,9 +128,9 @@ class Listener:
     def _accept(self, listening: socket.socket) -> None:
         """Accept connections. This is a callback and not a task: cancelling a task could lose an accepted connection."""
         try:
-            for at in range(1 + self._accepted // _OPEN_PER_ACCEPT):
-                if len(self._openings) >= self.limits.openings and (at or not self._make_room(listening)):
-                    return  # only the first one is known to wait
+            for attempt in range(1 + self._accepted // _OPEN_PER_ACCEPT):
+                if len(self._openings) >= self.limits.openings and (attempt or not self._make_room(listening)):
+                    return  # evict only on the first attempt, when a connection is known to be pending
                 if (accepted := self._next(listening)) is None:
                     return
                 self._admit(accepted)
@@ -136,14 +138,17 @@ class Listener:
             self._on_fatal(error)
 
     def _make_room(self, listening: socket.socket) -> bool:
-        """Displace an opening, or else pause and return False. Cutting honest clients would waste their handshakes, and they
-        would only come again. So a young opening stays if it waits for the server, or if no source stands out. If the server
-        has time to spare, the openings wait for their clients, and must not keep others out for long."""
+        """Evict an opening and return True, or pause accepting and return False.
+
+        Evicting honest clients would waste their handshakes, and they would only reconnect. So a recent opening is kept if it
+        is waiting for the server, or if no source is flooding the port. On a lightly loaded server, openings are waiting for
+        their clients, and get a short timeout so that they cannot lock others out.
+        """
         largest = _of_largest_source(dict.fromkeys(self._openings, 1))
         oldest = largest[0]
         is_flood = len(largest) * _FLOOD_SHARE > self.limits.openings and not oldest.is_served
-        patience_s = CROWD_PATIENCE_S if oldest.is_served else min(CLIENT_PATIENCE_S + _TURNS * self._late_s, CROWD_PATIENCE_S)
-        if is_flood or time.monotonic() > oldest.began_s + patience_s:
+        timeout_s = CROWD_TIMEOUT_S if oldest.is_served else min(CLIENT_TIMEOUT_S + _TURNS * self._late_s, CROWD_TIMEOUT_S)
+        if is_flood or time.monotonic() > oldest.began_s + timeout_s:
             oldest.cut()
             return True
         self._pause(listening, _CROWD_PAUSE_S)
@@ -191,7 +196,7 @@ class Listener:
         self._accepted += 1
         opening = Opening(self, accepted)
         self._openings[opening] = 0
-        self._shaking.start(self._shake_hands(opening, accepted))
+        self._handshakes.start(self._shake_hands(opening, accepted))
 
     async def _shake_hands(self, opening: Opening, accepted: socket.socket) -> None:
         """Complete the TLS handshake, if there is one, and create the protocol."""
@@ -209,9 +214,9 @@ class Listener:
             )
         except Exception as error:  # mostly TLS errors; in any case only this connection is affected
             reason = str(error) or type(error).__name__
-            left = isinstance(error, ConnectionError)  # commands probe the port before they use it
-            self.refused["tls"] += not left
-            if not left and self._notices.due("handshake", reason):
+            has_disconnected = isinstance(error, ConnectionError)  # commands probe the port before they use it
+            self.refused["tls"] += not has_disconnected
+            if not has_disconnected and self._notices.due("handshake", reason):
                 _log.warning("a connection failed", peer=opening.peer, reason=reason)
             opening.gone()
             accepted.close()
@@ -270,7 +275,7 @@ class Opening:
     def __init__(self, listener: Listener, accepted: socket.socket) -> None:
         peer = _peer_of(accepted)
         self.peer, self.address = str(peer), peer[0]
-        self.name = ""  # in its certificate
+        self.name = ""  # from the client's certificate
         self.began_s = time.monotonic()
         self.is_served = False  # its first request has arrived, and has no answer yet
         self.sockets = 1
@@ -285,8 +290,10 @@ class Opening:
         self._listener.made(transport)
 
     def hold(self, size: int) -> bool:
-        """Count `size` buffered bytes of an incomplete request. False if all openings together buffer too much, and this one's
-        source the most."""
+        """Record that this opening buffers `size` bytes of an incomplete request.
+
+        Returns False if the port's limit is exceeded and this opening's source buffers the most.
+        """
         return self._listener.hold(self, size)
 
     def identify(self, name: str) -> bool:
@@ -317,15 +324,15 @@ class Opening:
 
 
 def _of_largest_source(usage: dict[Opening, int]) -> list[Opening]:
-    """The openings of the source that uses the most, in their order."""
-    found = [one for one, used in usage.items() if used]
+    """Return the openings of the source with the highest usage, oldest first."""
+    candidates = [opening for opening, used in usage.items() if used]
     for key in map(operator.attrgetter, ("name", "address")):
         totals: Counter[str] = Counter()
-        for one in found:
-            totals[key(one)] += usage[one]
+        for opening in candidates:
+            totals[key(opening)] += usage[opening]
         largest = max(totals, key=totals.__getitem__)
-        found = [one for one in found if key(one) == largest]
-    return found
+        candidates = [opening for opening in candidates if key(opening) == largest]
+    return candidates
 
 
 def _peer_of(accepted: socket.socket) -> tuple[str, int]:

@@ -46,11 +46,11 @@ CHANGELOG_SERVICE: Final = "keelfs.changelog.v1.Changelog"
 MIRROR_SERVICE: Final = "keelfs.changelog.v1.Mirror"
 
 _GRPC_OPTIONS: Final = (
-    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX + (64 << 10)),  # of a dump
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX + (64 << 10)),  # sized for the messages of a dump
     ("grpc.max_send_message_length", -1),
-    ("grpc.http2.max_ping_strikes", 0),  # an idle client pings every few seconds, to notice soon that we are gone
-    ("grpc.max_connection_idle_ms", 300_000),  # a connection without calls is closed then, and made again with the next one
-    ("grpc.http2.hpack_table_size.decoder", 4096),  # what request_heads.py reads along with
+    ("grpc.http2.max_ping_strikes", 0),  # idle clients ping every few seconds to detect a dead server
+    ("grpc.max_connection_idle_ms", 300_000),  # the client reconnects for its next call
+    ("grpc.http2.hpack_table_size.decoder", 4096),  # must match the decoder in request_heads.py
     ("grpc.max_metadata_size", FIRST_BYTES_MAX),  # by default, gRPC refuses a long token
     decoding.NO_COMPRESSION,
 )
@@ -79,7 +79,7 @@ class ServedAddresses(NamedTuple):
 
 
 class Ports:
-    """Both ports. Call `start`, and `stop` in any case."""
+    """The client port and the admin port. Call `start`, and always call `stop`, even if `start` fails."""
 
     def __init__(
         self,
@@ -106,16 +106,17 @@ class Ports:
     async def start(self) -> ServedAddresses:
         """Bind both ports, then serve. Raises ServerError."""
         config, on_fatal = self._resources.config, self._resources.on_fatal
-        contexts, refer = _contexts(config.tls), partial(referrals.for_attach, self._resources)
-        for_clients = tls = contexts.client_port if contexts is not None else None
+        contexts = _contexts(config.tls)
+        refer = partial(referrals.for_attach, self._resources)
+        client_tls = admin_tls = contexts.client_port if contexts is not None else None
         if contexts is not None and config.dashboard_command:
-            tls = contexts.browsers
+            admin_tls = contexts.browsers
         limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
-        to_leader = contexts.client if contexts is not None else None
-        self._clients = FramedListener(self._leadership, on_fatal, for_clients, limits.clients, refer, to_leader)
+        tunnel_tls = contexts.client if contexts is not None else None
+        self._clients = FramedListener(self._leadership, on_fatal, client_tls, limits.clients, refer, tunnel_tls)
         sockets, has_dashboard = config.data_dir / SOCKETS, bool(config.dashboard_command)
         self._grpc = AdminPort(
-            self._make_grpc, sockets, self._gate, limits=limits.admin, on_fatal=on_fatal, tls=tls, dashboard=has_dashboard
+            self._make_grpc, sockets, self._gate, limits=limits.admin, on_fatal=on_fatal, tls=admin_tls, dashboard=has_dashboard
         )
         listen = await _listen(self._clients, "listen", config.listen)
         return ServedAddresses(listen, await _listen(self._grpc, "admin", config.admin))
@@ -128,9 +129,9 @@ class Ports:
         changelog_pb2_grpc.add_ChangelogServicer_to_server(self._feed, server)
         changelog_pb2_grpc.add_MirrorServicer_to_server(self._mirror, server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        ours = (META_SERVICE, ADMIN_SERVICE, ACTIVITY_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE)
+        services = (META_SERVICE, ADMIN_SERVICE, ACTIVITY_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE)
         pool: Any = _PoolWithMethods()
-        reflection.enable_server_reflection((*ours, health.SERVICE_NAME, reflection.SERVICE_NAME), server, pool)
+        reflection.enable_server_reflection((*services, health.SERVICE_NAME, reflection.SERVICE_NAME), server, pool)
         return server
 
     @property
@@ -139,7 +140,7 @@ class Ports:
         return self._clients.refused if self._clients is not None else {}
 
     def review_admin_connections(self, accepts: Callable[[Verified | None], bool]) -> None:
-        """End those whose certificate is no longer accepted."""
+        """Close the admin connections whose certificate or token is no longer accepted."""
         if self._grpc is not None:
             self._grpc.review(accepts)
 
@@ -153,7 +154,7 @@ class Ports:
 
 
 def _contexts(files: TlsFiles | None) -> Contexts | None:
-    """The TLS contexts for new connections; None: plaintext, which the configuration allows. Raises ServerError."""
+    """Return the TLS contexts for new connections, or None if the node is configured for plaintext. Raises ServerError."""
     if files is None:
         return None
     # This import takes a tenth of the startup time, which a plaintext node can save.
@@ -169,7 +170,7 @@ def _contexts(files: TlsFiles | None) -> Contexts | None:
 async def _listen(port: FramedListener | AdminPort, name: str, address: str) -> str:
     """Bind a port, and return its actual address. Raises ServerError."""
     try:
-        return _shown(*await port.start(*split_address(name, address)))
+        return _format_address(*await port.start(*split_address(name, address)))
     except OSError as error:
         raise ServerError(
             f"cannot listen on {address} (--{name}): the port is taken or the address is not this machine's; "
@@ -178,5 +179,5 @@ async def _listen(port: FramedListener | AdminPort, name: str, address: str) -> 
         ) from error
 
 
-def _shown(host: str, port: int) -> str:
+def _format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

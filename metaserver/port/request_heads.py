@@ -1,4 +1,4 @@
-"""Parses the request headers of an HTTP/2 connection, and passes on only those that gRPC for Python survives.
+"""Parses the request headers (*heads*) of an HTTP/2 connection, and forwards only those that cannot crash gRPC for Python.
 
 A path that is not UTF-8 stops the whole server of grpc.aio. The headers of a gRPC request are printable ASCII, except for the
 values of binary metadata, whose names end in `-bin`. Anything else does not come from a gRPC library, and the connection is
@@ -21,9 +21,9 @@ from keelfs.protos.framing import TOKEN_BYTES_MAX
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS: Final = b"\0\0\0\4\0\0\0\0\0"  # an empty frame, which a server sends first
 HEAD_BYTES_MAX: Final = 64 << 10
-#: What a client without a certificate may send up to the end of its first head.
+#: How many bytes a client without a certificate may send up to the end of its first head.
 FIRST_BYTES_MAX: Final = TOKEN_BYTES_MAX + (4 << 10)
-_FRAMES_MAX: Final = 64  # of one head, which is scanned again whenever more of it arrives
+_FRAMES_MAX: Final = 64  # per head; bounded because the head is rescanned whenever more of it arrives
 
 # RFC 9113, section 6
 _DATA: Final = 0
@@ -51,18 +51,18 @@ class NotHttp2(BadHead):
 
 
 class RequestHeads:
-    """One connection. `begun`: a whole request head has passed."""
+    """Filters the request heads of one connection. `begun` is set once a complete head has been accepted."""
 
     def __init__(self) -> None:
         self.begun = False
         self.authorization: str | None = None  # in the first head
         self._decoder = Decoder(HEAD_BYTES_MAX)
-        self._held = b""  # the beginning of a frame, or of a head that takes several
-        self._ahead = 0  # bytes to come that belong to a frame without a head
+        self._held = b""  # an incomplete frame header, or an incomplete head
+        self._ahead = 0  # remaining bytes of the current frame, which need no inspection
         self._greeted = False
         self.unfinished_bytes = 0
         self._unfinished: dict[bytes, int] = {}  # by stream
-        self._arriving = 0  # of a request whose last frame has begun
+        self._arriving = 0  # bytes of a request whose last frame has only partly arrived
         self._reply_held, self._reply_ahead = b"", 0  # the same as `_held` and `_ahead`, for gRPC's frames
 
     def passable(self, data: bytes) -> bytes:
@@ -72,32 +72,36 @@ class RequestHeads:
         if len(data) < self._ahead:
             self._ahead -= len(data)
             return data
-        self.unfinished_bytes, self._arriving = self.unfinished_bytes - self._arriving, 0
-        data, at = self._held + data, self._ahead
+        self.unfinished_bytes -= self._arriving
+        self._arriving = 0
+        data, offset = self._held + data, self._ahead
         if not self._greeted:
             if not PREFACE.startswith(data[: len(PREFACE)]):
                 raise NotHttp2("it does not speak HTTP/2, which gRPC needs")
             if len(data) < len(PREFACE):
                 self._held = data
                 return b""
-            self._greeted, at = True, len(PREFACE)
-        while (end := self._end(data, at)) is not None:
-            self._count(data[at : at + _FRAME_HEADER], end - at, is_whole=end <= len(data))
-            at = end
-        self._ahead = max(at - len(data), 0)
-        self._held = data[at:]
+            self._greeted, offset = True, len(PREFACE)
+        while (end := self._end(data, offset)) is not None:
+            self._count(data[offset : offset + _FRAME_HEADER], end - offset, is_whole=end <= len(data))
+            offset = end
+        self._ahead = max(offset - len(data), 0)
+        self._held = data[offset:]
         if len(self._held) > HEAD_BYTES_MAX:
             raise BadHead(f"the head of a request is longer than {HEAD_BYTES_MAX} bytes")
-        return data[:at]
+        return data[:offset]
 
     def note_replies(self, data: bytes) -> None:
-        """Process gRPC's data. It resets a call that ends before its request, and the client then never finishes that."""
-        data, at = self._reply_held + data, self._reply_ahead
-        while len(data) - at >= _FRAME_HEADER:
-            if data[at + 3] == _RST_STREAM:
-                self.unfinished_bytes -= self._unfinished.pop(data[at + 5 : at + _FRAME_HEADER], 0)
-            at += _FRAME_HEADER + int.from_bytes(data[at : at + 3], "big")
-        self._reply_held, self._reply_ahead = data[at:], max(at - len(data), 0)
+        """Scan gRPC's output for stream resets, and stop counting those requests as unfinished.
+
+        gRPC resets a call that ends before its request has fully arrived, and the client then never sends the rest.
+        """
+        data, offset = self._reply_held + data, self._reply_ahead
+        while len(data) - offset >= _FRAME_HEADER:
+            if data[offset + 3] == _RST_STREAM:
+                self.unfinished_bytes -= self._unfinished.pop(data[offset + 5 : offset + _FRAME_HEADER], 0)
+            offset += _FRAME_HEADER + int.from_bytes(data[offset : offset + 3], "big")
+        self._reply_held, self._reply_ahead = data[offset:], max(offset - len(data), 0)
 
     def _count(self, header: bytes, size: int, *, is_whole: bool) -> None:
         """Count a frame against its request. A request that ends with a partial frame counts until that has arrived."""
@@ -113,25 +117,25 @@ class RequestHeads:
             else:
                 self._arriving = finished
 
-    def _end(self, data: bytes, at: int) -> int | None:
-        """Where the frame that begins at `at` ends, or the head, with all its frames; None: it cannot be judged yet."""
+    def _end(self, data: bytes, offset: int) -> int | None:
+        """Return the end of the frame at `offset`, or of all its frames if it starts a head. None if more data is needed."""
         block, kind = b"", _HEADERS
         for _ in range(_FRAMES_MAX):
-            if len(data) - at < _FRAME_HEADER:
+            if len(data) - offset < _FRAME_HEADER:
                 return None
-            end = at + _FRAME_HEADER + int.from_bytes(data[at : at + 3], "big")
-            flags = data[at + 4]
-            if data[at + 3] != kind:
+            end = offset + _FRAME_HEADER + int.from_bytes(data[offset : offset + 3], "big")
+            flags = data[offset + 4]
+            if data[offset + 3] != kind:
                 if kind == _CONTINUATION:
                     raise BadHead("the head of a request is interrupted")
                 return end
             if len(data) < end:
                 return None
-            block += _fragment(data[at + _FRAME_HEADER : end], flags if kind == _HEADERS else 0)
-            at, kind = end, _CONTINUATION
+            block += _fragment(data[offset + _FRAME_HEADER : end], flags if kind == _HEADERS else 0)
+            offset, kind = end, _CONTINUATION
             if flags & _END_HEADERS:
                 self._check(block)
-                return at
+                return offset
         raise BadHead(f"the head of a request has more than {_FRAMES_MAX} frames")
 
     def _check(self, block: bytes) -> None:
@@ -164,11 +168,11 @@ class FirstHead(RequestHeads):
             raise BadHead(f"it has shown neither a certificate nor, within {FIRST_BYTES_MAX} bytes, a token")
         return self.begun
 
-    def _end(self, data: bytes, at: int) -> int | None:
+    def _end(self, data: bytes, offset: int) -> int | None:
         if self.begun:
             return None
-        self._stream = data[at + 5 : at + _FRAME_HEADER]
-        return super()._end(data, at)
+        self._stream = data[offset + 5 : offset + _FRAME_HEADER]
+        return super()._end(data, offset)
 
     def refusal(self, code: int, error: AdminError) -> bytes:
         """The frames that fail the first call with a gRPC status, and send later calls to a new connection."""

@@ -1,6 +1,6 @@
 """The standby connections at a node (docs/internals/proxies.md, "Standby connections").
 
-A session's secret buys one connection that may stay idle, and nothing else. Its later attach is checked like any other.
+A session's secret authorizes only one idle connection. A later attach on that connection is checked like any other.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
 #: Each new standby checks this many older ones, and closes those of ended sessions.
-_CHECKED: Final = 2
+_CHECKS_PER_ADD: Final = 2
 
 
 class StandbyConnection(Protocol):
@@ -38,7 +38,7 @@ class Standbys:
             return False
         if (earlier := self._by_session.pop(session, None)) is not None:
             earlier.connection.abort()
-        for _ in range(min(_CHECKED, len(self))):
+        for _ in range(min(_CHECKS_PER_ADD, len(self))):
             number, oldest = next(iter(self._by_session.items()))
             if self._may_stand_by(number, oldest.secret):
                 self._by_session.move_to_end(number)
@@ -49,7 +49,7 @@ class Standbys:
 
     def remove(self, session: int, connection: StandbyConnection) -> None:
         """Forget a standby connection that is closed, or attaches now."""
-        if (kept := self._by_session.get(session)) is not None and kept.connection is connection:
+        if (standby := self._by_session.get(session)) is not None and standby.connection is connection:
             del self._by_session[session]
 
     def close_one(self) -> bool:

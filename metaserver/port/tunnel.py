@@ -1,6 +1,6 @@
 """The detour for sessions that no proxy can serve: those at a mirror, and those that a mirror forwards to its source.
 
-A follower connects to the leader, says who the client is, and from then on copies bytes in both directions. The leader serves
+A follower connects to the leader, identifies the client, and from then on copies bytes in both directions. The leader serves
 the client like any other. A tunnel buffers little: each side stops reading while the other cannot write.
 """
 
@@ -24,9 +24,9 @@ from keelfs.protos import decoding, link_pb2
 from keelfs.protos.framing import MAGIC, framed
 from keelfs.protos.meta_pb2 import ClientFrame
 
-#: With which only a frame with `tunnel` begins.
+#: The prefix that identifies a frame with `tunnel`.
 TAG: Final = ClientFrame(tunnel=b"x").SerializeToString()[:-2]
-_BLOCKED_S: Final = 60.0  # a side that does not read would not notice its end
+_BLOCKED_S: Final = 60.0  # abort a blocked tunnel, because its paused side would not notice a disconnect
 
 
 class Target(NamedTuple):
@@ -45,7 +45,10 @@ def client_of(raw: bytes) -> RemoteCaller | None:
 
 
 async def connect(target: Target, client: asyncio.Transport, caller: RemoteCaller, opening: Opening, received: bytes) -> None:
-    """Take over a client's paused connection, and join it to the leader. `received`: its bytes after MAGIC. Raises OSError."""
+    """Take over a client's paused connection, and splice it to the leader. Raises OSError.
+
+    `received` is the data that the client has already sent after MAGIC.
+    """
     async with asyncio.timeout(opening.limits.opening_s):
         host, port = split_address("advertise-client", target.address)
         leader, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, host, port, ssl=target.tls)
@@ -64,7 +67,7 @@ class _Side(asyncio.Protocol):
 
     def __init__(
         self,
-        own: asyncio.Transport,
+        transport: asyncio.Transport,
         other: asyncio.Transport,
         *,
         on_first_data: Callable[[], None] | None = None,
@@ -73,7 +76,7 @@ class _Side(asyncio.Protocol):
         self._other = other
         self._on_first_data = on_first_data
         self._on_gone = on_gone
-        self._blocked = Alarm(own.abort)
+        self._blocked = Alarm(transport.abort)
 
     def data_received(self, data: bytes) -> None:
         if self._other.is_closing():

@@ -4,7 +4,7 @@ Each mount of the proxy has a channel, and through it an ordinary stream here, w
 sends it no invalidations. For those, all mounts of the proxy in one volume count as one large mount: a watcher. A change that
 concerns a watcher waits until the proxy has applied it, and the proxy's mounts have dropped the old state.
 
-The link has a lease like a mount's. It outlasts the link, because the proxy may not have noticed the end.
+The link has a lease, like a mount. The lease outlasts the connection, because the proxy may not notice the disconnect at once.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Downlinks:
     links: set[ProxyLink] = field(default_factory=set)
     watchers: set[Stream] = field(default_factory=set)
     tasks: BackgroundTasks = field(default_factory=BackgroundTasks)
-    #: In place of the watchers' sessions. No real one is negative.
+    #: Session numbers for the watchers. They are negative, so they cannot collide with real sessions.
     numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(-1, -1))
 
     def admits(self, caller: RemoteCaller) -> bool:
@@ -75,16 +75,17 @@ class Downlinks:
         return link
 
     async def applied(self) -> None:
-        """Return when every proxy has applied what this node has, or has lost its lease."""
+        """Wait until every proxy has applied all entries that this node has applied, or has lost its lease."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        # Positive, like the seq of a session. The proxy knows no such change, so it answers when it gets here.
+        # Make the seq positive, so that the proxy treats it as a session's change. It knows no such change, so it acknowledges
+        # as soon as it has caught up with this frame.
         seq = -next(self.tables.acknowledgements.own_seqs)
         self.tables.acknowledgements.notified(0, seq, self.watchers)
         self.tables.acknowledgements.answer(0, seq, partial(settle, done, None))
         await done
 
     def close(self) -> None:
-        """Call this before the streams end. Then the proxies keep their mounts for the next leader."""
+        """Close all links. Call this before ending the streams, so that the proxies keep their mounts for the next leader."""
         for link in tuple(self.links):
             link.close()
 
@@ -99,9 +100,9 @@ class _Watcher(Stream):
         self._link = link
 
     def awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
-        inodes, worth = exclusive or ((), 0)
+        inodes, refill_max = exclusive or ((), 0)
         self._link.send(
-            awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, exclusive=inodes, refill_max=worth)
+            awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, exclusive=inodes, refill_max=refill_max)
         )
 
     def end(self, ending: Ending) -> None:
@@ -109,7 +110,7 @@ class _Watcher(Stream):
 
 
 class _Downlink:
-    """Implements LinkEnd."""
+    """Handles the items that one proxy sends to the leader. Implements LinkEnd."""
 
     def __init__(self, leader: Downlinks, link: ProxyLink, caller: RemoteCaller) -> None:
         self._leader = leader
@@ -123,35 +124,38 @@ class _Downlink:
         self._silence.set(LEASE_S)
         self._channels: dict[int, _Channel] = {}
         self._watchers: dict[int, _Watcher] = {}  # by volume
-        self._of_volumes: dict[int, _Watcher] = {}  # by volume: second ones, which watch all of it after a failover
+        self._whole_volume_watchers: dict[int, _Watcher] = {}  # by volume; used after a failover
 
     def frame(self, frame: link_pb2.LinkFrame) -> None:
         if (ends_s := self._clock() + LEASE_S) > self._lease_ends_s:
             self._lease_ends_s = ends_s + _AHEAD_S
-            for watcher in (*self._watchers.values(), *self._of_volumes.values()):
+            for watcher in (*self._watchers.values(), *self._whole_volume_watchers.values()):
                 watcher.lease_ends_s = self._lease_ends_s
         for item in frame.items:
             if self._link.is_open and (handle := _ITEMS.get(item.WhichOneof("what") or "")) is not None:
                 handle(self, item)
 
     def _close_if_silent(self) -> None:
-        """Close the link once its lease is over: the proxy has given it up, and TCP may need hours to notice."""
-        if (left_s := self._lease_ends_s - self._clock()) > 0:
-            self._silence.set(left_s)
+        """Close the link once its lease has expired. The proxy has abandoned it by then, but TCP may take hours to notice."""
+        if (remaining_s := self._lease_ends_s - self._clock()) > 0:
+            self._silence.set(remaining_s)
         else:
             self._link.close()
 
     def closed(self) -> None:
         self._silence.close()
         self._leader.links.discard(self._link)
-        served = [*(one.session for one in self._channels.values()), *(one for one in self._vouched if one.is_vouched)]
+        served = [channel.session for channel in self._channels.values()]
+        served += [session for session in self._vouched if session.is_vouched]
         for session in filter(None, served):
             self._tables.sessions.cut_off(session)
         if served:
             _log.info("the link to a proxy has closed", node=self._caller.name, mounts=len(served))
         for channel in tuple(self._channels.values()):
             channel.close()
-        for watcher in (*self._watchers.values(), *self._of_volumes.values()):
+        # Keep the watchers until the lease expires. The proxy's mounts may use their caches until then, so changes must still
+        # wait.
+        for watcher in (*self._watchers.values(), *self._whole_volume_watchers.values()):
             asyncio.get_running_loop().call_later(max(self._lease_ends_s - self._clock(), 0), self._forget, watcher)
 
     # --- channels ---
@@ -170,11 +174,13 @@ class _Downlink:
 
     def alive(self, item: link_pb2.LinkItem) -> None:
         for session in filter(None, map(self._tables.sessions.get, item.alive.numbers)):
-            self._tables.sessions.spoke(session)
+            self._tables.sessions.record_contact(session)
 
     # --- the link's lease ---
 
     def confirm(self, item: link_pb2.LinkItem) -> None:
+        # Confirm the leadership with a majority first. A deposed leader would otherwise extend a lease that its successor does
+        # not know about.
         self._leader.barrier.wait(partial(self._confirmed, item.id))
 
     def _confirmed(self, number: int, error: ReplicationError | None) -> None:
@@ -187,9 +193,9 @@ class _Downlink:
         self._link.send(id=number, acknowledged_index=max(self._tables.acknowledgements.acknowledged_index, 0), **answer)
 
     def vouch(self, item: link_pb2.LinkItem) -> None:
-        """These sessions hold nothing, so the grace period of this new leader need not wait for them."""
+        """Stop waiting in the grace period for sessions that, according to the proxy, hold no exclusive leases."""
         for session in filter(None, map(self._tables.sessions.get, item.vouch.numbers)):
-            if session.awaited and not session.is_vouched:  # one that has attached since answers for itself
+            if session.awaited and not session.is_vouched:  # a session that has attached meanwhile answers for itself
                 session.is_vouched = True
                 self._vouched.append(session)
                 self._leader.leases.drop_session(session.id)
@@ -198,7 +204,8 @@ class _Downlink:
 
     def share(self, item: link_pb2.LinkItem) -> None:
         """Answer a proxy's request for shared leases. Prefetch the inodes first, which may be only on disk here."""
-        resources, read = self._leader.resources, partial(footprint.find_all, numbers=list(item.share.inodes))
+        resources = self._leader.resources
+        read = partial(footprint.find_all, numbers=list(item.share.inodes))
         if item.share.index > resources.store.index_applied:  # a follower can apply a long entry sooner than the leader
             self._leader.barrier.wait(
                 lambda error: self.share(item) if error is None and self._link.is_open else self._link.close()
@@ -209,39 +216,50 @@ class _Downlink:
             self._share(item)
 
     def _share(self, item: link_pb2.LinkItem) -> None:
-        """Grant shared leases, when no other session holds the inodes exclusively."""
-        m, leases = item.share, self._leader.leases
-        held: list[int] = []
+        """Grant shared leases, after recalling other sessions' exclusive leases on the inodes (invariant L9)."""
+        request, leases = item.share, self._leader.leases
+        leased_directories: list[int] = []
         with contextlib.suppress(CorruptState):  # serving the read will report the corruption
-            held += [
-                ino for one in footprint.find_all(self._leader.resources.store, list(m.inodes)) for ino in leases.covering(one)
+            leased_directories += [
+                ino
+                for inode in footprint.find_all(self._leader.resources.store, list(request.inodes))
+                for ino in leases.covering(inode)
             ]
-        if wanted := leases.grace(m.volume, m.session) or leases.in_the_way(m.session, held):
-            leases.wait(wanted, partial(self._share, item))
+        if recalls := leases.grace(request.volume, request.session) or leases.in_the_way(request.session, leased_directories):
+            leases.wait(recalls, partial(self._share, item))
             return
-        watcher = self._watcher_of(m.volume)
-        for ino in m.inodes:
+        watcher = self._watcher_of(request.volume)
+        for ino in request.inodes:
             self._tables.interest.saw_listing(watcher, ino)
-        is_private = leases.is_late(m.session) or any(leases.holds(m.session, ino) for ino in held)
+        # If the requesting session may have unsent changes here, only that session may use the shared lease. Reads of the
+        # proxy's other mounts must come back to the leader, or they would skip the recall.
+        is_private = leases.is_late(request.session) or any(leases.holds(request.session, ino) for ino in leased_directories)
         answer = partial(self._answer, item.id, shared=link_pb2.Shared(is_private=is_private))
-        self._tables.acknowledgements.when_acknowledged(None, [(subject.ino, subject.name) for subject in m.shown], answer)
+        self._tables.acknowledgements.when_acknowledged(
+            None, [(subject.ino, subject.name) for subject in request.shown], answer
+        )
 
     def acknowledged(self, item: link_pb2.LinkItem) -> None:
-        m = item.acknowledged
-        for watcher in filter(None, (self._watchers.get(m.volume), self._of_volumes.get(m.volume))):
-            self._tables.acknowledgements.acknowledge_change(watcher, m.session, m.seq, holds_follow=m.holds_follow)
+        acknowledgement = item.acknowledged
+        for watcher in filter(
+            None, (self._watchers.get(acknowledgement.volume), self._whole_volume_watchers.get(acknowledgement.volume))
+        ):
+            self._tables.acknowledgements.acknowledge_change(
+                watcher, acknowledgement.session, acknowledgement.seq, holds_follow=acknowledgement.holds_follow
+            )
 
     def presume(self, item: link_pb2.LinkItem) -> None:
-        """Keep these files for a lease period, in which the session's Opens arrive. `open_files.presume` returns the undo."""
+        """Treat these files as open for one lease period, which gives the session's Opens time to arrive."""
         for ino in item.presume.inodes:
-            asyncio.get_running_loop().call_later(LEASE_S, self._tables.open_files.presume(ino, (item.presume.session,)))
+            undo = self._tables.open_files.presume(ino, (item.presume.session,))
+            asyncio.get_running_loop().call_later(LEASE_S, undo)
 
     def watch_volumes(self, item: link_pb2.LinkItem) -> None:
-        wanted = set(item.watch_volumes.numbers)
-        for volume in wanted - self._of_volumes.keys():
-            self._of_volumes[volume] = self._new_watcher(volume, everything=True)
-        for volume in self._of_volumes.keys() - wanted:
-            self._forget(self._of_volumes.pop(volume))
+        volumes = set(item.watch_volumes.numbers)
+        for volume in volumes - self._whole_volume_watchers.keys():
+            self._whole_volume_watchers[volume] = self._new_watcher(volume, everything=True)
+        for volume in self._whole_volume_watchers.keys() - volumes:
+            self._forget(self._whole_volume_watchers.pop(volume))
 
     def _watcher_of(self, volume: int) -> Stream:
         if volume not in self._watchers:
@@ -277,7 +295,10 @@ _ITEMS: Final[dict[str, Callable[[_Downlink, link_pb2.LinkItem], None]]] = {
 
 
 class _Channel:
-    """What a connection is for a mount at the leader itself (port/client_port.py). It takes itself out of `channels`."""
+    """The leader's end of one mount's channel, which takes the place of a direct connection (port/client_port.py).
+
+    It removes itself from `channels` when it closes.
+    """
 
     def __init__(self, leader: Downlinks, link: ProxyLink, number: int, channels: dict[int, _Channel]) -> None:
         self._streams = leader.stream_handler
@@ -286,7 +307,7 @@ class _Channel:
         self._number = number
         self._channels = channels
         self._attached: tuple[LiveSession, Stream] | None = None
-        self._outlet: Outlet  # since the attach
+        self._outlet: Outlet  # set by `attach`
         self._held: deque[bytes] = deque()  # frames that wait until there is room
         self._held_bytes = 0
         self._is_waiting = False
@@ -301,14 +322,16 @@ class _Channel:
         return self._channels.get(self._number) is self
 
     async def attach(self, opening: link_pb2.Open, caller: RemoteCaller, watcher_of: Callable[[int], Stream]) -> None:
-        begun = await self._streams.begin(opening.frame, caller, watcher_of)
-        if isinstance(begun, Ending):
-            self._link.send(id=self._number, frame=begun.frame())
+        outcome = await self._streams.begin(opening.frame, caller, watcher_of)
+        if isinstance(outcome, Ending):
+            self._link.send(id=self._number, frame=outcome.frame())
             self.close()
             return
-        self._attached = _, stream = begun
+        self._attached = _, stream = outcome
         self._outlet = Outlet(self._link, self._number, stream.lane)
-        stream.wake, stream.lane.on_shed, stream.proxy = self._wake, partial(self._on_shed, stream), opening.node
+        stream.wake = self._wake
+        stream.lane.on_shed = partial(self._on_shed, stream)
+        stream.proxy = opening.node
         if self._is_open:
             self._flush()
         else:

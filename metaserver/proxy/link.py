@@ -1,8 +1,8 @@
 """The connection between a proxy and the leader, at either end (protos/link.proto).
 
 All items of one iteration of the event loop share a frame. While the connection is congested, the frames of each mount wait in
-its Outlet, and count towards its limits. Attaches wait too. The link's own items pass them. So a client that floods the link
-slows only itself, and a link is only closed if the other end has stopped.
+its Outlet, and count toward its limits. Attaches wait too, but the link's own items bypass the queue. So a client that floods
+the link slows only itself, and a link is closed only if the other end has stopped.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ _log = get_logger(__name__)
 #: The first frame of a proxy.
 REQUEST: Final = meta_pb2.ClientFrame(link=True).SerializeToString()
 UNSENT_BYTES_MAX: Final = 256 << 20
-HELD_FRAME_BYTES: Final = 40  # memory of a frame that waits, beyond its length
+HELD_FRAME_BYTES: Final = 40  # memory overhead of a queued frame
 _FRAME_BYTES_AIM: Final = 1 << 20
-_ITEMS_MAX: Final = 4096  # of a frame
-#: Of a frame: 16 for each item, and those of three megabytes of numbers.
+_ITEMS_MAX: Final = 4096  # per frame
+#: The limit on protobuf fields per frame: 16 for each item, plus enough for three megabytes of numbers.
 FIELDS_MAX: Final = 1 << 18
 
 
@@ -45,19 +45,19 @@ def opening_for(caller: RemoteCaller, frame: bytes = b"", node: str = "") -> lin
     """Build the message that tells the leader who has connected. The leader checks the token and the grant itself."""
     opening = link_pb2.Open(frame=frame, identity=caller.identity, address=caller.address, node=node)
     opening.expires_s, opening.insecure = caller.expires_s, caller.insecure
-    if (shown := caller.certificate) is not None:
-        opening.certificate.CopyFrom(link_pb2.Certificate(ca=shown.ca, expires_s=shown.expires_s, roots=shown.roots))
+    if (verified := caller.certificate) is not None:
+        opening.certificate.CopyFrom(link_pb2.Certificate(ca=verified.ca, expires_s=verified.expires_s, roots=verified.roots))
     return opening
 
 
 def caller_of(opening: link_pb2.Open) -> RemoteCaller:
     """The inverse of `opening_for`."""
     certificate = opening.certificate
-    shown = _verified(certificate.ca, certificate.expires_s, *certificate.roots) if certificate.expires_s else None
-    return RemoteCaller(opening.identity, opening.address, opening.expires_s, insecure=opening.insecure, certificate=shown)
+    verified = _verified(certificate.ca, certificate.expires_s, *certificate.roots) if certificate.expires_s else None
+    return RemoteCaller(opening.identity, opening.address, opening.expires_s, insecure=opening.insecure, certificate=verified)
 
 
-@lru_cache(maxsize=4096)  # thousands of mounts share one
+@lru_cache(maxsize=4096)  # thousands of mounts can share one object
 def _verified(ca: str, expires_s: int, *roots: bytes) -> Verified:
     from keelfs.tls.verified import Verified  # slow to import, and a server without TLS does not need it
 
@@ -90,12 +90,12 @@ class ProxyLink(asyncio.Protocol):
     ) -> None:
         self.is_open = False
         self.is_congested = False
-        self.waiting: Final[deque[Sender]] = deque()  # for the end of the congestion, the next one first
+        self.waiting: Final[deque[Sender]] = deque()  # senders blocked by congestion, in sending order
         self._on_fatal = on_fatal
         self._index = index
         self._on_gone = on_gone
         self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
-        self._transport: asyncio.Transport  # since `connection_made`
+        self._transport: asyncio.Transport  # set in `connection_made`
         self._end: LinkEnd | None = None
         self._unsent = link_pb2.LinkFrame()
         self._unsent_bytes = 0
@@ -123,8 +123,10 @@ class ProxyLink(asyncio.Protocol):
         self._end = end
 
     def send(self, *, can_wait: bool = False, **item: Any) -> None:
-        """Queue a LinkItem with these fields. It is dropped if the link is closed. `can_wait`: it travels with the next item
-        that cannot, because each frame wakes the other node."""
+        """Queue a LinkItem with these fields. It is dropped if the link is closed.
+
+        With `can_wait`, the item is delayed until the next urgent one, because each frame wakes the other node.
+        """
         if not self.is_open:
             return
         if not (self._flush_due or can_wait):
@@ -140,8 +142,12 @@ class ProxyLink(asyncio.Protocol):
         return not self.is_congested and not self.waiting
 
     def set_reading(self, *, reads: bool) -> None:
-        if self.is_open:
-            (self._transport.resume_reading if reads else self._transport.pause_reading)()
+        if not self.is_open:
+            return
+        if reads:
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
 
     def close(self) -> None:
         """Abort the link, and discard what is queued."""
@@ -165,7 +171,8 @@ class ProxyLink(asyncio.Protocol):
             self.close()
 
     def _write(self) -> None:
-        frame, self._unsent, self._unsent_bytes = self._unsent, link_pb2.LinkFrame(), 0
+        frame, self._unsent = self._unsent, link_pb2.LinkFrame()
+        self._unsent_bytes = 0
         frame.index = self._index()
         if self.is_open and not self._transport.is_closing():
             self._transport.write(framed(frame.SerializeToString()))
@@ -204,7 +211,7 @@ class ProxyLink(asyncio.Protocol):
 
 
 class Outlet:
-    """Sends the frames of one channel, in their order. Those that wait count as memory of the mount's `lane`."""
+    """Sends the frames of one channel in order. Queued frames count toward the memory of the mount's `lane`."""
 
     def __init__(self, link: ProxyLink, channel: int, lane: Lane) -> None:
         self._link = link
@@ -228,13 +235,14 @@ class Outlet:
     def send_next(self) -> None:
         """Send this channel's next frame, and queue the channel again if it has more."""
         if self._frames:
-            self._link.send(id=self._channel, frame=(raw := self._frames.popleft()))
+            raw = self._frames.popleft()
+            self._link.send(id=self._channel, frame=raw)
             if self._frames:
                 self._link.waiting.append(self)
             self._lane.release(len(raw) + HELD_FRAME_BYTES, count=0)
 
     def clear(self) -> None:
-        """Drop what waits. The stream has ended."""
+        """Drop the queued frames of a stream that has ended."""
         frames, self._frames = self._frames, deque()
         if frames:
             self._lane.release(sum(map(len, frames)) + len(frames) * HELD_FRAME_BYTES, count=0)

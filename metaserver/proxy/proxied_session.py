@@ -1,7 +1,7 @@
 """One mount at a proxy, and its channel to the leader.
 
     mount --frame--> hear, pass_on --+--> answered here: reads, renewals, acknowledgements
-                                     +--> the leader: changes, opens, locks, exclusive leases, sums
+                                     +--> the leader: changes, opens, locks, exclusive leases, aggregates
 
 As at a mirror, the session belongs to the leader, and nothing is kept here that the mount could not send again. When the link
 closes, the session is *cut off*: the mount keeps its stream and its caches, and its reads go on with the next link. For
@@ -35,21 +35,21 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2, recalls
 
-#: Answered here too, for the inodes of a mounted snapshot.
+#: The requests that the proxy answers itself if they concern a mounted snapshot.
 _OF_SNAPSHOTS: Final = READS | {"open", "statfs", "resolve", "file_urls", "check_blocks", "read_block"}
-#: Their answers may be cached.
-_SHOWING: Final = READS | {"open", "resolve"}
+#: The requests whose answers a mount may cache.
+_CACHEABLE: Final = READS | {"open", "resolve"}
 _LEASING: Final = frozenset(("mkdir", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease"))
 _LOCKING: Final = frozenset(("set_lock", "lock_wait"))
-#: A proxy passes on about this many reports a second. The next one of a mount has what a skipped one had.
+#: A proxy forwards about this many mount reports a second. Skipping one loses nothing, because the next includes its counts.
 _REPORTS_PER_S: Final = 100
-_IDLE_REPORTS_PER_S: Final = 5  # the same, of mounts that have done nothing
+_IDLE_REPORTS_PER_S: Final = 5  # the rate for reports of idle mounts
 _HEARTBEATS_PER_TTL: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Proxy:
-    """What the sessions of a proxy share. `count`: how many they are."""
+    """The components that all sessions of a proxy share. `count` returns the number of sessions."""
 
     txn: ReadTxn
     link: CurrentLink
@@ -71,8 +71,11 @@ class Proxy:
 
 
 class Channel:
-    """Implements ChannelEnd and Sender. `first` gets the leader's answer to the attach, or None if the link closes. Later
-    events wait for `start`."""
+    """The proxy's end of one mount's channel. Implements ChannelEnd and Sender.
+
+    `first` resolves to the leader's answer to the attach, or to None if the link closes. Later frames are buffered until
+    `start`.
+    """
 
     def __init__(self, uplink: Uplink, opening: link_pb2.Open) -> None:
         self.first: Final[asyncio.Future[meta_pb2.ServerFrame | None]] = asyncio.get_running_loop().create_future()
@@ -128,19 +131,22 @@ class ProxiedSession:
     def __init__(self, proxy: Proxy, session: LiveSession, channel: Channel | None, attached: meta_pb2.Attached | None) -> None:
         self.session: Final = session
         self.stream: Stream | None = None
-        #: The mount may hold directories, or has not told the leader yet that its old caches are gone. So it renews there.
+        #: Set while the mount may hold exclusive leases, or has not yet confirmed to the leader that it dropped its old caches.
+        #: Its renewals then go to the leader.
         self.may_lease = attached is not None and not attached.snapshot
-        self._may_await_lock = False  # the leader tells only an attached session that it has got one
+        self._may_await_lock = False  # the leader announces a granted lock only to an attached session
         self._proxy = proxy
         self._name = name_of(session.identity)
         self._channel = channel
         self._attached = attached
         self._unanswered: dict[int, tuple[int, str]] = {}  # by id: the request's bytes and its kind
         self._report = b""
-        self._gist: int | None = None  # of the last report that was kept
+        self._gist: int | None = None  # hash of the previous report, to detect an idle mount
         self._reported_s = -math.inf
-        self._acked_seq = -1  # as the leader was last told; it needs a first frame to trust the attach
-        self._heartbeat_due_s = -math.inf  # the leader would not keep a session dormant that it has never heard from
+        # The last value sent to the leader. -1 forces a first frame, which the leader needs before it trusts the attach.
+        self._acked_seq = -1
+        # The first heartbeat is due at once, because the leader keeps an expired session dormant only if it has heard from it.
+        self._heartbeat_due_s = -math.inf
         self._heartbeat_s = (attached.ttl_ms / 1000 if attached is not None else proxy.ttl_s) / _HEARTBEATS_PER_TTL
 
     @property
@@ -149,14 +155,14 @@ class ProxiedSession:
 
     @property
     def must_attach_at_once(self) -> bool:
-        """Whether the mount may hold a lease, or waits for an answer of the last leader."""
+        """Whether the mount must reattach right after a failover: it may hold a lease, or awaits a lock or an answer."""
         return self.may_lease or self._may_await_lock or bool(self._unanswered)
 
     def amend(self, attached: meta_pb2.Attached) -> None:
         if self._attached is not None:
-            own = meta_pb2.Attached(cached_opens=attached.cached_opens, renews=attached.renews, uncached=attached.uncached)
+            local = meta_pb2.Attached(cached_opens=attached.cached_opens, renews=attached.renews, uncached=attached.uncached)
             attached.CopyFrom(self._attached)
-            attached.cached_opens, attached.renews, attached.uncached = own.cached_opens, own.renews, own.uncached
+            attached.cached_opens, attached.renews, attached.uncached = local.cached_opens, local.renews, local.uncached
         attached.proxied = True
 
     def join(self, stream: Stream) -> None:
@@ -164,7 +170,8 @@ class ProxiedSession:
         self._proxy.recent_changes.assume_all_changed()
         if self._channel is not None:
             self._channel.start(self, stream)
-            if self.is_cut_off:  # a newer link has not taken account of this session
+            # The link closed during the attach, and the next link may have been set up without this session.
+            if self.is_cut_off:
                 stream.end(ATTACH_AGAIN)
 
     def leave(self) -> None:
@@ -182,14 +189,16 @@ class ProxiedSession:
         if frame.holds_follow and frame.acknowledged and self.stream is not None:
             proxy.presume(self.session.id, proxy.acknowledgements.moved_until(self.stream, frame.acknowledged))
         if 0 < len(frame.report) <= REPORT_BYTES_MAX:
-            before_gist, self._gist = self._gist, gist(frame.report)
-            if self._gist != before_gist or frame.detach or now_s >= self._reported_s + proxy.count() / _IDLE_REPORTS_PER_S:
+            previous_gist, self._gist = self._gist, gist(frame.report)
+            if self._gist != previous_gist or frame.detach or now_s >= self._reported_s + proxy.count() / _IDLE_REPORTS_PER_S:
                 self._report = frame.report
         if self._report and now_s >= self._reported_s + min(proxy.count() / _REPORTS_PER_S, self._heartbeat_s):
             self._send(meta_pb2.ClientFrame(report=self._report), can_wait=True)
         if now_s >= self._heartbeat_due_s and (uplink := proxy.link.get()) is not None:
             self._heartbeat_due_s = now_s + self._heartbeat_s
-            uplink.alive.add(self.session.id)  # also while it is cut off: its turn to attach again may be minutes away
+            # Send heartbeats even while the session is cut off. Otherwise it could expire while it waits minutes for its turn
+            # to reattach.
+            uplink.alive.add(self.session.id)
             if self.session.acked_seq != self._acked_seq:
                 self._send(meta_pb2.ClientFrame(), can_wait=True)
 
@@ -199,6 +208,7 @@ class ProxiedSession:
         if self.may_lease:
             self._send(meta_pb2.ClientFrame(renew=True))
         elif stream.rests and stream.ending is None and (uplink := self._proxy.link.get()) is not None and uplink.is_fresh:
+            # The link's lease already outlasts this resting lease, so the leader need not be asked.
             stream.frame.renewed = True
             stream.wake()
         else:
@@ -206,31 +216,38 @@ class ProxiedSession:
         return True
 
     def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
-        stream, here, there, is_dropped = self.stream, [], [], False
+        stream = self.stream
+        local_requests, leader_requests = [], []
+        is_dropped = False
         assert stream is not None
         for raw in requests:
             request = wire.decode_request(raw)
             kind = request.WhichOneof("op") or ""
-            if self._is_for_here(stream, request, kind):
-                here.append(raw)
+            if self._can_answer_locally(stream, request, kind):
+                local_requests.append(raw)
             elif self.is_cut_off:
                 is_dropped = True  # the mount sends it again on its next stream
             else:
                 self._expect(stream, request, kind, len(raw))
-                there.append(raw)
+                leader_requests.append(raw)
         released = () if stream.snapshot else frame.released
-        if there or released or frame.opened or recalls.has_reply(frame) or frame.detach:
-            passed = meta_pb2.ClientFrame(requests=there, released=released, opened=frame.opened, returned=frame.returned)
-            passed.detach, passed.report = frame.detach, self._report if frame.detach else b""
-            passed.has_lease, passed.returned_all, passed.reported = frame.has_lease, frame.returned_all, frame.reported
-            self._send(passed)
+        if leader_requests or released or frame.opened or recalls.has_reply(frame) or frame.detach:
+            forwarded = meta_pb2.ClientFrame(
+                requests=leader_requests, released=released, opened=frame.opened, returned=frame.returned
+            )
+            forwarded.detach = frame.detach
+            forwarded.report = self._report if frame.detach else b""
+            forwarded.has_lease = frame.has_lease
+            forwarded.returned_all = frame.returned_all
+            forwarded.reported = frame.reported
+            self._send(forwarded)
         if self.is_cut_off and frame.detach:
             stream.end(DETACHED)  # the session expires
         elif is_dropped:
             self._proxy.reattaches.add(stream, self._name)
-        return here
+        return local_requests
 
-    def _is_for_here(self, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
+    def _can_answer_locally(self, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
         if stream.snapshot and kind in _OF_SNAPSHOTS and stays_in_snapshot(stream, kind, getattr(request, kind)):
             return True
         if kind == "lookup":
@@ -243,6 +260,7 @@ class ProxiedSession:
         return kind == "readdir" or stream.guard is None or stream.guard.allows(request, kind)
 
     def _expect(self, stream: Stream, request: meta_pb2.Request, kind: str, size: int) -> None:
+        """Record a request that is being forwarded to the leader. Raises FrameError if its ID is in use."""
         if request.id in self._unanswered:
             raise wire.FrameError(f"two unanswered requests have the id {request.id}")
         self._unanswered[request.id] = size, kind
@@ -270,13 +288,16 @@ class ProxiedSession:
         if frame.HasField("end"):
             stream.end(Ending.of(frame.end))
             return
+        # An unanswered request may still bring a lease. Clearing the flag too early could make the proxy vouch for a
+        # leaseholder after a failover.
         if frame.holds_nothing and not any(kind in _LEASING for _, kind in self._unanswered.values()):
             self.may_lease = False
-        freed = 0
+        freed_bytes = 0
         for response in frame.responses:
             size, kind = self._unanswered.pop(response.id, (0, ""))
-            freed += size
-            if kind in _SHOWING and response.attr:
+            freed_bytes += size
+            # The mount will cache this answer, and its invalidations come from this proxy, so the watch must be set here (L11).
+            if kind in _CACHEABLE and response.attr:
                 watch_answer(self._proxy.interest, self._proxy.txn, stream, kind, response.attr)
             stream.frame.responses.append(response)
             stream.account(response.ByteSize())
@@ -284,4 +305,4 @@ class ProxiedSession:
         stream.frame.now_ns = frame.now_ns
         stream.frame.renewed |= frame.renewed
         stream.wake()
-        stream.lane.release(freed, len(frame.responses))
+        stream.lane.release(freed_bytes, len(frame.responses))

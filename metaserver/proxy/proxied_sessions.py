@@ -1,9 +1,9 @@
 """All mounts of a proxy, and its link to whichever node leads.
 
 A new leader knows nothing of the mounts' caches, and holds back every request until their sessions are accounted for. With
-thousands of mounts that must not take an attach each. So the proxy
+thousands of mounts an attach for each would take too long. So the proxy
 
-1. has every change in their volumes wait for it, which replaces the watches that the old leader had;
+1. watches their whole volumes, so that every change waits for it, in place of the watches that the old leader had;
 2. vouches for each mount that has no exclusive lease, as soon as the mount has shown that it is still here;
 3. has the other mounts attach again at once, and those that it vouched for later: at a steady pace, or when they need the
    leader (reattach_queue.py);
@@ -61,21 +61,27 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 ALONE_S: Final = 3600.0
-_LOOK_S: Final = 0.05
-_GATHER_S: Final = 0.25  # the renewals of so long share one of the link, for which the leader asks a majority
-#: After a failover, the mounts that wait for nothing attach again at this pace. A rush would delay those that do wait.
-_RETURNS_PER_S: Final = 32
-_VOUCH_S: Final = 0.001  # per mount: delays the first return, so that vouching gets the CPU. All programs wait for that
-_LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
-#: And so much longer for each mount here. Refused mounts go to the leader, where their handshakes would delay the link further.
+_POLL_S: Final = 0.05
+# Mounts' renewals within this time share one renewal of the link, for which the leader asks a majority.
+_GATHER_S: Final = 0.25
+#: After a failover, idle mounts reattach at this rate. A stampede would delay the mounts that have requests waiting.
+_REATTACHES_PER_S: Final = 32
+# The first idle reattach is delayed by this much per mount, to leave the CPU to vouching, for which all programs wait.
+_VOUCH_S: Final = 0.001
+_LINK_S: Final = 1.0  # how long an attach waits for a link to a known leader
+#: The additional wait per mount at this proxy. Refused mounts go to the leader, where their handshakes would delay the link
+#: further.
 _LINK_EACH_S: Final = 0.003
-_RELINK: Final = RetryPolicy(_LOOK_S, 1.0, growth=1.25, immediate=1)
+_RELINK: Final = RetryPolicy(_POLL_S, 1.0, growth=1.25, immediate=1)
 _FAILURES_LOGGED: Final = 10  # fewer are normal during an election
 _NO_LEADER: Final = Ending(End.UNAVAILABLE, "no-quorum", "this node reaches no leader; try again, here or at another node")
 
 
 class ProxiedSessions:
-    """Implements session.forwarding.Forwarding. `run` lasts until it is cancelled. `local`: the sessions of this node."""
+    """Implements session.forwarding.Forwarding for a proxy. `run` lasts until it is cancelled.
+
+    `local` has the sessions that exist only on this node.
+    """
 
     def __init__(
         self,
@@ -96,11 +102,12 @@ class ProxiedSessions:
         self._local = local
         self._acknowledgements = acknowledgements
         self._sessions: dict[int, ProxiedSession] = {}
-        self._returning: dict[int, ProxiedSession] = {}  # those that are cut off, and wait for their turn to attach again
+        self._returning: dict[int, ProxiedSession] = {}  # cut-off sessions that wait for their turn to reattach
         self._reattaches = ReattachQueue(link)
-        self._term = 0  # of the last link
-        self._linked_s = resources.clock()  # when it was last in use
-        #: The state here lacks what a leader has. True from link to link, until one is in use or no leader can be reached.
+        self._term = 0  # the leader's term on the last link
+        self._linked_s = resources.clock()  # when a link was last in use
+        #: Whether this node's state lags behind the leader's. It stays set across link attempts, until a link is in use or no
+        #: leader can be reached.
         self._is_behind = False
         self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
         renewals = Renewals(self._confirmations, lambda error: _NO_LEADER, gather_s=_GATHER_S)
@@ -139,9 +146,18 @@ class ProxiedSessions:
         except BaseException:
             channel.close()
             raise
-        m = first.attached
-        record = SessionRecord(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
-        return self._add(record, attach.process, channel, m)
+        attached = first.attached
+        record = SessionRecord(
+            attached.session,
+            attached.volume_id,
+            Ino(attached.root),
+            attached.secret,
+            attach.client,
+            0,
+            0,
+            permit.caller.identity,
+        )
+        return self._add(record, attach.process, channel, attached)
 
     @property
     def _is_outdated(self) -> bool:
@@ -154,7 +170,10 @@ class ProxiedSessions:
         return self._link.get()
 
     def _without_leader(self, attach: meta_pb2.Attach, permit: Permit) -> ProxiedSession | None:
-        """Accept only a mount of a snapshot. None for a new one, which gets a session of this node. Raises AttachRefused."""
+        """Attach without a leader, which only mounts of snapshots may do. Raises AttachRefused for all others.
+
+        Returns None for a new mount, which then gets a local session.
+        """
         if not attach.session and namespace.NAME in components(attach.subdir):
             return None
         record = reads.session(self._txn, attach.session) if attach.session else None
@@ -176,8 +195,8 @@ class ProxiedSessions:
         return proxied
 
     def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
-        if self._txn.may_be_live(session.root):  # an ordinary directory with that name
-            session.fenced = True  # or its client could resume it
+        if self._txn.may_be_live(session.root):  # the path named an ordinary directory, not a snapshot
+            session.fenced = True  # otherwise the client could resume the session
             raise AttachRefused(_NO_LEADER)
 
     def left(self, forwarded: Forwarded) -> None:
@@ -196,75 +215,85 @@ class ProxiedSessions:
 
     async def run(self) -> None:
         clock = self._resources.clock
-        tried, failures, retry_s = None, 0, 0.0
+        last_leader, failures, retry_s = None, 0, 0.0
         try:
             while True:
-                if (leader := self._leader()) != tried:
-                    tried, failures, retry_s = leader, 0, 0.0
+                if (leader := self._leader()) != last_leader:
+                    last_leader, failures, retry_s = leader, 0, 0.0
                 if leader is None:
                     self._is_behind = False
                 elif clock() >= retry_s:
-                    why = await self._follow(leader)
-                    failures = failures + 1 if why else 0
+                    reason = await self._follow(leader)
+                    failures = failures + 1 if reason else 0
                     retry_s = clock() + _RELINK.delay_s(failures)
                     if failures == _FAILURES_LOGGED:
-                        _log.warning("this node gets no link to the leader's client port", address=leader.client, why=why)
+                        _log.warning("this node gets no link to the leader's client port", address=leader.client, why=reason)
                 if self._is_outdated:
-                    for stream in [one.stream for one in (*self._sessions.values(), *self._local) if one.stream is not None]:
+                    for stream in [
+                        session.stream for session in (*self._sessions.values(), *self._local) if session.stream is not None
+                    ]:
                         stream.end(_NO_LEADER)
                 self._link.drop_ended()
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
         finally:
             self._confirmations.close(Stopped("this node has stopped serving mounts"))
 
     async def _follow(self, leader: Member) -> str:
-        """Keep a link to this node for as long as it leads. Returns why there was none; empty if there was one."""
+        """Keep a link to `leader` for as long as it leads. Returns "", or the reason why no link could be established."""
         try:
             async with asyncio.timeout(TRUSTED_S):
                 link = await ProxyLink.connect(leader.client, self._tls(), self._resources.on_fatal)
-        except OSError as error:  # TimeoutError and ssl.SSLError are
+        except OSError as error:  # includes TimeoutError and ssl.SSLError
             self._is_behind = False
             return str(error) or "no answer"
         try:
-            await self._keep(uplink := Uplink(self._resources, link, self._on_awaited), leader)
+            uplink = Uplink(self._resources, link, self._on_awaited)
+            await self._maintain_link(uplink, leader)
         finally:
             link.close()
         if uplink.term:
             return ""
         return "this node is behind the log" if self._is_behind else "the leader refuses it; check this node's certificate"
 
-    async def _keep(self, uplink: Uplink, leader: Member) -> None:
-        """Renew the link until it ends, and take the module's four steps. The link is put to use after two confirmations:
-        the first shows that the state here has caught up, the second that the leader has the watches of step 1."""
+    async def _maintain_link(self, uplink: Uplink, leader: Member) -> None:
+        """Renew the link until it closes, and carry out the four failover steps in the module's docstring.
+
+        The link is used only after two confirmations. The first shows that this node has caught up, and the second that the
+        leader has installed the watches of step 1.
+        """
         clock = self._resources.clock
         volumes: set[int] = set()
 
         def caught_up(item: link_pb2.LinkItem | None) -> None:
-            """Watch the volumes once this node has caught up. No change may wait for it earlier: it may be far behind."""
+            """Watch the volumes now that this node has caught up. Watching earlier would make changes wait for a
+            lagging node.
+            """
             if item is not None and uplink.link.is_open:
-                volumes.update(one.session.volume for one in self._sessions.values())
+                volumes.update(proxied.session.volume for proxied in self._sessions.values())
                 uplink.link.send(watch_volumes=link_pb2.Numbers(numbers=volumes))
                 uplink.confirm(lambda item: self._on_linked(uplink) if item is not None else None)
 
         uplink.confirm(caught_up)
-        returned_s = covered_until_s = clock()
+        reattached_s = covered_until_s = clock()
         while uplink.is_trusted() and self._leader() in (leader, None):
             uplink.renew_if_due()
             if is_linked := self._link.get() is uplink:
                 self._linked_s = clock()
             elif uplink.is_behind:
                 self._is_behind = True
+            # Keep watching the whole volumes for a lease period after the last old stream has ended. Until then, its mount may
+            # use cached data for which the new leader has no other watch.
             if not is_linked or self._returning:
                 covered_until_s = clock() + LEASE_S
             elif volumes and clock() >= covered_until_s:
                 volumes.clear()
                 uplink.link.send(watch_volumes=link_pb2.Numbers())
             if not is_linked:
-                returned_s = clock() + min(len(self._sessions) * _VOUCH_S, LEASE_S)
-            elif (count := int((clock() - returned_s) * _RETURNS_PER_S)) > 0:
-                returned_s += count / _RETURNS_PER_S
-                await self._return(count)
-            await asyncio.sleep(_LOOK_S)
+                reattached_s = clock() + min(len(self._sessions) * _VOUCH_S, LEASE_S)
+            elif (count := int((clock() - reattached_s) * _REATTACHES_PER_S)) > 0:
+                reattached_s += count / _REATTACHES_PER_S
+                await self._reattach_idle(count)
+            await asyncio.sleep(_POLL_S)
 
     def _tls(self) -> ssl.SSLContext | None:
         if self._resources.config.tls is None:
@@ -274,16 +303,18 @@ class ProxiedSessions:
         return contexts_of(self._resources.config.tls).client()
 
     def _on_linked(self, uplink: Uplink) -> None:
-        """Use a link once the state here has all that the leader had. Vouch for each session, or make it attach again."""
-        is_new, self._term = uplink.term != self._term, uplink.term
-        self._returning = {number: one for number, one in self._sessions.items() if one.stream is not None}
-        for number, one in self._returning.items():
-            assert one.stream is not None
-            if is_new and not one.must_attach_at_once and one.stream.acknowledges:
-                # The mount may have left this node unnoticed, and got exclusive leases elsewhere.
-                self._acknowledgements.ping(one.stream, partial(self._vouch, uplink, number, one))
+        """Start using a link, now that this node has caught up. Vouch for each session, or make it attach again."""
+        is_new_leader = uplink.term != self._term
+        self._term = uplink.term
+        self._returning = {number: proxied for number, proxied in self._sessions.items() if proxied.stream is not None}
+        for number, proxied in self._returning.items():
+            assert proxied.stream is not None
+            if is_new_leader and not proxied.must_attach_at_once and proxied.stream.acknowledges:
+                # Vouch only after the mount has answered a ping. It may have left this node unnoticed, and acquired exclusive
+                # leases elsewhere.
+                self._acknowledgements.ping(proxied.stream, partial(self._vouch, uplink, number, proxied))
             else:
-                one.stream.end(ATTACH_AGAIN)
+                proxied.stream.end(ATTACH_AGAIN)
         self._linked_s, self._is_behind = self._resources.clock(), False
         self._link.set(uplink)
         self._reattaches.admit()
@@ -292,15 +323,15 @@ class ProxiedSessions:
         if proxied.stream is not None and proxied.stream.ending is None:
             uplink.link.send(vouch=link_pb2.Numbers(numbers=[number]))
 
-    async def _return(self, count: int) -> None:
-        """Have up to `count` vouched mounts attach again, and end as many sessions of this node, so that they get real ones."""
+    async def _reattach_idle(self, count: int) -> None:
+        """Make up to `count` vouched mounts reattach, and close as many local sessions, so that their mounts open real ones."""
         streams = (one.stream for one in self._returning.values() if one.stream is not None and one.stream.ending is None)
         self._reattaches.admit_idle(itertools.islice(streams, count))
         for session in list(itertools.islice(self._local, count)):
             await self._local.close(session, expired=True)
 
     def _on_awaited(self, uplink: Uplink, change: link_pb2.Change) -> None:
-        """Answer when no mount here shows the state before the change."""
+        """Acknowledge a change to the leader once no mount of this proxy shows the old state."""
 
         def acknowledge(holds_follow: bool) -> None:
             answer = link_pb2.Acknowledgement(
@@ -314,6 +345,8 @@ class ProxiedSessions:
         if not change.exclusive:
             self._acknowledgements.answer(change.session, change.seq, partial(acknowledge, False))
             return
+        # A mount is about to get an exclusive lease. Give up the shared leases first, or this proxy would keep answering reads
+        # that miss the leaseholder's changes (invariant L1).
         for ino in change.exclusive:
             uplink.shared.pop(ino, None)
         directory = None

@@ -1,7 +1,7 @@
 """The changes that a proxy has applied, and that mounts at other nodes may not have acknowledged yet.
 
-Only the leader knows when they have. It reports the index up to which all are acknowledged with each renewal of the link. An
-answer that shows a newer change waits while the proxy asks the leader (serving/held_answers.py).
+Only the leader knows when all mounts have acknowledged a change. With each renewal of the link, it reports the index up to
+which they have. An answer that shows a newer change waits while the proxy asks the leader (serving/held_answers.py).
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ _SUBJECTS_MAX: Final = 1 << 17
 
 
 class RecentChanges:
-    """Implements PendingChanges. `index`: of the last applied entry."""
+    """Implements PendingChanges for a proxy. `index` returns the index of the last applied entry."""
 
     def __init__(self, link: CurrentLink, index: Callable[[], int]) -> None:
         self._link = link
         self._index = index
-        self._changed: OrderedDict[Subject, int] = OrderedDict()  # the index of each one's last change, oldest first
+        self._changed: OrderedDict[Subject, int] = OrderedDict()  # subject -> index of its last change, oldest first
         self._unknown_until = 0  # changes up to this index may be missing from `_changed`
 
     def add(self, subjects: Collection[Subject]) -> None:
@@ -36,10 +36,14 @@ class RecentChanges:
             changed[subject] = index
             changed.move_to_end(subject)
         while changed and (len(changed) > _SUBJECTS_MAX or next(iter(changed.values())) <= acknowledged):
+            # An evicted change may still be unacknowledged, so from now on assume that anything may have changed at its index.
             self._unknown_until = max(self._unknown_until, changed.popitem(last=False)[1])
 
     def assume_all_changed(self) -> None:
-        """Call this when a mount arrives: the changes of a volume are recorded only while it has mounts here."""
+        """Assume that everything has just changed.
+
+        Call this when a mount arrives, because a volume's changes are recorded only while it has mounts at this proxy.
+        """
         self._unknown_until = self._index()
 
     def is_pending(self, subjects: Sequence[Subject]) -> bool:
@@ -47,12 +51,12 @@ class RecentChanges:
         return bool(indexes) and max(self._unknown_until, *indexes) > self._link.acknowledged_index
 
     def when_acknowledged(self, stream: Stream, subjects: Sequence[Subject], then: Callable[[], None]) -> None:
-        again = partial(self.when_acknowledged, stream, subjects, then)
+        retry = partial(self.when_acknowledged, stream, subjects, then)
         if stream.ending is not None:
             then()
         elif (uplink := self._link.get()) is None:
-            self._link.wait(again, stream)
+            self._link.wait(retry, stream)
         else:
-            shown = [link_pb2.Subject(ino=ino, name=name) for ino, name in subjects]
-            question = link_pb2.Share(volume=stream.volume, session=stream.session, shown=shown, index=self._index())
-            uplink.ask(lambda item: again() if item is None else then(), share=question)
+            subject_messages = [link_pb2.Subject(ino=ino, name=name) for ino, name in subjects]
+            request = link_pb2.Share(volume=stream.volume, session=stream.session, shown=subject_messages, index=self._index())
+            uplink.ask(lambda item: retry() if item is None else then(), share=request)

@@ -1,8 +1,9 @@
 """Decides when a proxy may answer a read from its own state (invariant L9).
 
-The proxy needs a shared lease on the inode: on a directory itself, and for a file on its directory, unless it has several
-names. Before the leader grants it, it recalls an exclusive lease of another session. From then on, every change of the inode
-waits until the proxy has applied it. The lease ends with the link, or when a mount gets the directory exclusively.
+The proxy needs a shared lease that covers the inode. A directory or a file with several names needs its own, and any other file
+is covered by its directory's. Before the leader grants the lease, it recalls any exclusive lease of another session. From then
+on, every change of the inode waits until the proxy has applied it. The lease ends with the link, or when a mount gets the
+directory exclusively.
 
 A snapshot never changes, so its mounts need no lease. A session that began without a leader reads nothing else.
 """
@@ -59,10 +60,10 @@ def _leased_as(inode: Inode) -> int:
 
 
 class SharedLeases:
-    """Implements serving.queries.Obstacles."""
+    """Defers a proxy's reads until it has the shared leases for them. Implements serving.queries.Obstacles."""
 
     def __init__(self, txn: ReadTxn, live: ReadTxn, link: CurrentLink) -> None:
-        """`live`: the state without the snapshots that `txn` shows, which is faster to read."""
+        """`live` is the same state as `txn` without its snapshots, and is faster to read."""
         self._live = live
         self._txn = txn
         self._link = link
@@ -75,29 +76,36 @@ class SharedLeases:
     ) -> bool:
         message, is_local = getattr(request, kind), stream.session >= FIRST_SESSION
         if kind == "lookup" and not is_local and self._covers_file(message.parent, message.name):
-            return False  # the usual case; what follows would cost as much as the lookup itself
+            return False  # fast path: the checks below would cost as much as the lookup itself
         if not (is_local or kind in READS) or not _reads_live(stream, kind, message):
             return False
         if (uplink := self._link.get()) is None:
             self._link.wait(partial(again, reported), stream)
             return True
+        # The leader does not know a session that began without it, so that session must not read live data.
         if is_local:
             stream.end(ATTACH_AGAIN)
             asyncio.get_running_loop().call_soon(again, reported)
             return True
-        ino, shared, allowed = subject(kind, message), uplink.shared, (0, stream.session)
-        shown, is_unknown = [], False  # `reported`: the leader has answered a Share since this read arrived
+        ino = subject(kind, message)
+        shared = uplink.shared
+        allowed = (0, stream.session)  # leases for all sessions, or private to this one
+        inodes = []
+        is_unknown = False
         with contextlib.suppress(FsError, CorruptState):  # the read itself reports these
             if shared.get(ino) not in allowed:
-                shown += footprint.find_all(self._txn, [ino])
-                is_unknown = not shown and not reported  # gone, or newer than the state here: any answer of the leader tells
+                inodes += footprint.find_all(self._txn, [ino])
+                # A missing inode was either removed, or is newer than this node's state. Any answer from the leader settles
+                # that, because it is delivered only after this node has caught up. `reported` means that one has arrived.
+                is_unknown = not inodes and not reported
             if kind == "lookup":
-                shown.append(reads.lookup(self._txn, ino, message.name))
-        missing = [at for one in shown if one.volume == stream.volume and shared.get(at := _leased_as(one)) not in allowed]
+                inodes.append(reads.lookup(self._txn, ino, message.name))
+        needed = [_leased_as(inode) for inode in inodes if inode.volume == stream.volume]
+        missing = [number for number in needed if shared.get(number) not in allowed]
         if not missing and not is_unknown:
             return False
-        asked = link_pb2.Share(volume=stream.volume, session=stream.session, inodes=missing)
-        uplink.ask(partial(_granted, uplink, asked, again), share=asked)
+        share = link_pb2.Share(volume=stream.volume, session=stream.session, inodes=missing)
+        uplink.ask(partial(_on_granted, uplink, share, again), share=share)
         return True
 
     def _covers_file(self, parent: int, name: bytes) -> bool:
@@ -106,12 +114,14 @@ class SharedLeases:
         return uplink is not None and uplink.shared.get(parent) == 0 and reads.is_only_name(self._live, parent, name)
 
     def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
-        shared, allowed = (uplink.shared if (uplink := self._link.get()) else {}), (0, stream.session)
+        uplink = self._link.get()
+        shared = uplink.shared if uplink else {}
+        allowed = (0, stream.session)
         return frozenset([ino for ino in inodes if shared.get(ino) not in allowed and not is_in_snapshot(stream, ino)])
 
 
-def _granted(uplink: Uplink, asked: link_pb2.Share, again: Callable[[bool], None], item: link_pb2.LinkItem | None) -> None:
+def _on_granted(uplink: Uplink, share: link_pb2.Share, again: Callable[[bool], None], item: link_pb2.LinkItem | None) -> None:
     if item is not None:
-        for ino in asked.inodes:
-            uplink.shared.put(ino, asked.session if item.shared.is_private else 0)
+        for ino in share.inodes:
+            uplink.shared.put(ino, share.session if item.shared.is_private else 0)
     again(item is not None)

@@ -1,7 +1,8 @@
 """A proxy's end of its link to one leadership.
 
-A frame of the leader waits until the state here has reached the leader's. So by the time a mount gets an answer or a renewal,
-it has been sent the invalidations of all earlier changes. The link is trusted for as long as a mount trusts its stream.
+Each frame from the leader is held until this node has applied the index that the frame carries. So by the time a mount gets an
+answer or a renewal, it has been sent the invalidations of all earlier changes. The link is trusted for as long as a mount
+trusts its stream.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ class ChannelEnd(Protocol):
 
 
 class Uplink:
-    """Implements LinkEnd. `awaited` gets the changes that wait for this proxy."""
+    """The proxy's end of one link. Implements LinkEnd. `awaited` is called for each change that this proxy must acknowledge."""
 
     def __init__(self, resources: ServerResources, link: ProxyLink, awaited: Callable[[Uplink, link_pb2.Change], None]) -> None:
         self.link: Final = link
         self.term = 0  # of the leader; 0 until it has confirmed that it leads
         self.acknowledged_index = 0  # no mount at any node shows an older state
-        #: Inodes whose changes wait for this proxy, each with the only session that may read it; 0: all may.
+        #: The shared leases, by inode. The value is the only session that may use the lease, or 0 if all may.
         self.shared: Final[BoundedMap[int, int]] = BoundedMap(_SHARED_MAX)
         self.alive: Final[set[int]] = set()  # sessions whose heartbeats travel with the next renewal
         self._store = resources.store
@@ -62,56 +63,60 @@ class Uplink:
         self._catch_up = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=TRUSTED_S)
         self._numbers = itertools.count(1)
         self._channels: dict[int, ChannelEnd] = {}
-        self._asked: dict[int, Answered] = {}
+        self._callbacks: dict[int, Answered] = {}
         self._held: deque[link_pb2.LinkFrame] = deque()
         self._held_bytes = 0
-        self._reads = True
+        self._is_reading = True
         self._is_fetching = False
-        self._renewed_s = self._asked_s = self._clock()
+        self._renewed_s = self._renewal_sent_s = self._clock()
         link.start(self)
 
     @property
     def is_behind(self) -> bool:
-        """Whether a frame of the leader waits for the state here."""
+        """Whether a frame from the leader is held until this node catches up."""
         return bool(self._held)
 
     @property
     def is_fresh(self) -> bool:
-        """Whether the link's lease outlasts a resting one that begins now."""
+        """Whether the link's lease would outlast a mount's resting lease that is granted now."""
         return self._clock() < self._renewed_s + LINK_AGE_S
 
     def is_trusted(self) -> bool:
-        """Whether the leader still waits for this proxy. Closes the link if that is not certain any more."""
+        """Whether the link's lease is still valid, so that changes wait for this proxy. Closes the link if it has expired."""
         if self.link.is_open and self._clock() >= self._renewed_s + TRUSTED_S:
             _log.info("closing the link to the leader, because its renewal is late", is_behind=self.is_behind)
             self.link.close()
         return self.link.is_open
 
     def ask(self, answered: Answered, **item: Any) -> None:
-        """Send a question. The link must be open."""
-        self._asked[number := next(self._numbers)] = answered
+        """Send a request to the leader, and call `answered` with its reply. The link must be open."""
+        number = next(self._numbers)
+        self._callbacks[number] = answered
         self.link.send(id=number, **item)
 
     def confirm(self, answered: Answered = lambda item: None) -> None:
         """Renew the link's lease."""
-        self._asked_s = self._clock()
+        self._renewal_sent_s = self._clock()
         if self.alive:
             self.link.send(alive=link_pb2.Numbers(numbers=self.alive))
             self.alive.clear()
-        self.ask(partial(self._confirmed, self._asked_s, answered), confirm=link_pb2.Empty())
+        self.ask(partial(self._confirmed, self._renewal_sent_s, answered), confirm=link_pb2.Empty())
 
     def renew_if_due(self) -> None:
-        if self._clock() >= self._asked_s + _RENEW_S:
+        if self._clock() >= self._renewal_sent_s + _RENEW_S:
             self.confirm()
 
-    def _confirmed(self, asked_s: float, answered: Answered, item: link_pb2.LinkItem | None) -> None:
+    def _confirmed(self, sent_s: float, answered: Answered, item: link_pb2.LinkItem | None) -> None:
         if item is not None:
-            self._renewed_s, self.term = max(self._renewed_s, asked_s), item.confirmed
+            # Count the lease from when the request was sent. Counted from a delayed answer, it could last longer here than the
+            # leader assumes.
+            self._renewed_s, self.term = max(self._renewed_s, sent_s), item.confirmed
         answered(item)
 
     def open(self, end: ChannelEnd) -> int:
         """Return the number of a new channel. Its first item is `open`. The link must be open."""
-        self._channels[number := next(self._numbers)] = end
+        number = next(self._numbers)
+        self._channels[number] = end
         return number
 
     def close_channel(self, number: int) -> None:
@@ -129,10 +134,11 @@ class Uplink:
         self.shared.clear()
         self._held.clear()
         self._catch_up.close(ReplicationError("the link is closed"))
-        channels, self._channels, asked, self._asked = self._channels, {}, self._asked, {}
+        channels, self._channels = self._channels, {}
+        callbacks, self._callbacks = self._callbacks, {}
         for end in channels.values():
             end.cut_off()
-        for answered in asked.values():
+        for answered in callbacks.values():
             answered(None)
 
     def _deliver(self) -> None:
@@ -141,10 +147,11 @@ class Uplink:
             self._held_bytes -= frame.ByteSize()
             for item in frame.items:
                 self._take(item)
-        if self._reads != (self._held_bytes <= _HELD_BYTES_MAX):
-            self._reads = not self._reads
-            self.link.set_reading(reads=self._reads)
-        if self._held and not self._is_fetching:  # followers would learn of a commit only with the next batch
+        if self._is_reading != (self._held_bytes <= _HELD_BYTES_MAX):
+            self._is_reading = not self._is_reading
+            self.link.set_reading(reads=self._is_reading)
+        # Ask for the commit index. Otherwise this follower would learn of the commit only with the next batch of entries.
+        if self._held and not self._is_fetching:
             self._is_fetching = True
             self._catch_up.wait(self._fetched)
 
@@ -161,7 +168,7 @@ class Uplink:
                 end.frame(meta_pb2.ServerFrame.FromString(item.frame))
         elif item.HasField("awaited"):
             self._awaited(self, item.awaited)
-        elif (answered := self._asked.pop(item.id, None)) is not None:
+        elif (answered := self._callbacks.pop(item.id, None)) is not None:
             self.acknowledged_index = max(self.acknowledged_index, item.acknowledged_index)
             answered(item)
 
@@ -172,7 +179,7 @@ class CurrentLink:
     def __init__(self) -> None:
         self._uplink: Uplink | None = None
         self._waiting: dict[Stream | None, list[Callable[[], None]]] = {}
-        self.replaced: Final = asyncio.Event()  # never stays set
+        self.replaced: Final = asyncio.Event()  # pulsed when there is a new link
 
     @property
     def acknowledged_index(self) -> int:
@@ -182,24 +189,25 @@ class CurrentLink:
         return self._uplink if self._uplink is not None and self._uplink.is_trusted() else None
 
     def set(self, uplink: Uplink) -> None:
-        self._uplink, waiting, self._waiting = uplink, self._waiting, {}
+        self._uplink = uplink
+        waiting, self._waiting = self._waiting, {}
         self.replaced.set()
         self.replaced.clear()
-        for then in itertools.chain.from_iterable(waiting.values()):
-            then()
+        for resume in itertools.chain.from_iterable(waiting.values()):
+            resume()
 
-    def wait(self, then: Callable[[], None], stream: Stream | None = None) -> None:
-        """Call `then` when there is a new link, or some time after `stream` has ended."""
-        self._waiting.setdefault(stream, []).append(then)
+    def wait(self, resume: Callable[[], None], stream: Stream | None = None) -> None:
+        """Call `resume` when there is a new link, or some time after `stream` has ended."""
+        self._waiting.setdefault(stream, []).append(resume)
 
     def drop_ended(self) -> None:
-        """Call this regularly while there is no link."""
-        for stream in [one for one in self._waiting if one is not None and one.ending is not None]:
-            for then in self._waiting.pop(stream):
-                then()
+        """Resume the waiters whose streams have ended. Call this regularly while there is no link."""
+        for stream in [waiter for waiter in self._waiting if waiter is not None and waiter.ending is not None]:
+            for resume in self._waiting.pop(stream):
+                resume()
 
     def confirm(self, done: Callable[[object], None]) -> None:
-        """Like Replicator.confirm, but it outlasts a failover."""
+        """Renew the link and then call `done`. Unlike Replicator.confirm, this retries across failovers."""
         if (uplink := self.get()) is None:
             self.wait(partial(self.confirm, done))
         else:

@@ -8,7 +8,7 @@ Images and marks are views of the store between two entries (store/view.py) and 
 the new state in another file, in a worker thread, and then replaces the old one in a single step on the event loop. Until then
 the old state answers queries. The replicator holds back entries meanwhile, and the checkpointer pauses.
 
-The log does not know the store's exceptions. Those that leave the state unchanged become an OSError here.
+The Raft layer does not know the store's exceptions, so those that leave the state unchanged are converted to OSError.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _log = get_logger(__name__)
 
 #: The limit on open captures: each keeps the store's file from reusing pages.
 CAPTURES_MAX: Final = 4
-#: One thread prefetches for so many items of an entry.
+#: The number of an entry's items that each prefetch thread handles.
 _PREFETCH_ITEMS: Final = 8
 
 
@@ -82,8 +82,10 @@ class StateCapture:
         return (view := self._view) is None or view.is_closed
 
     def chunks(self) -> Iterator[bytes]:
-        """The captured state in pieces. Closes the capture at the end. Raises OSError, with ECANCELED if the capture was
-        already closed."""
+        """Yield the captured state in pieces, and then close the capture.
+
+        Raises OSError, with ECANCELED if the capture was already closed.
+        """
         view = self._view
         try:
             if view is None:
@@ -115,16 +117,20 @@ class Applier:
         may_pause: bool = False,
         prefetcher: Prefetcher | None = None,
     ) -> None:
-        """`changelog`: gets a record of every entry. `waived`: indexes of entries whose failing operations are refused
-        (waivers.py). `on_marked` is called after each marker, on every node. `may_pause`: a costly entry takes several calls of
-        `apply` (stepwise.py). With a `prefetcher`, so does one whose pages are not in memory."""
+        """Create the state machine.
+
+        `changelog` receives a record of every entry. `waived` has the indexes of entries whose failing operations are refused
+        (waivers.py). `on_marked` is called after each marker, on every node. With `may_pause`, a costly entry is spread over
+        several calls of `apply` (stepwise.py). With a `prefetcher`, `apply` returns a future instead of blocking on pages that
+        are not in memory.
+        """
         self._prefetcher = prefetcher
-        self._prefetched = 0  # the index of an entry
+        self._prefetched_index = 0  # the last entry whose pages were prefetched
         self._may_pause = may_pause
         self._unfinished: Application | None = None
         self.observers: Observers | None = None
         self._on_marked = on_marked
-        self.last_wall_ns = 0  # the time of day of the last entry that this process has applied
+        self.last_wall_ns = 0  # the wall-clock time of the last entry that this process has applied
         self._waived = waived
         self._damage = KnownDamage()
         self._changelog = changelog
@@ -152,8 +158,10 @@ class Applier:
         return self._checkpointer is not None and self._checkpointer.overloaded
 
     def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Any:
-        """Apply one committed entry, notify the observers, and return the results in the order of its items; or
-        UNFINISHED, or a future."""
+        """Apply one committed entry, notify the observers, and return the results in the order of its items.
+
+        Returns UNFINISHED or a future if it must be called again for the same entry (see StateMachine.apply).
+        """
         store, changelog, prefetcher = self._store, self._changelog, self._prefetcher
         work, self._unfinished = self._unfinished, None
         if work is None or work.entry.index != index:
@@ -161,9 +169,14 @@ class Applier:
             work = Application(store, self._apply, entry, may_pause=self._may_pause)
         entry = work.entry
         counters = volumes.counters(store) if entry.switched and changelog is not None else ()
-        has_failed, may_be_cold = False, index != self._prefetched
+        has_failed = False
+        # Prefetch each entry at most once, so that it makes progress even if its pages are evicted again.
+        may_be_cold = index != self._prefetched_index
         try:
-            if not (prefetcher.attempt(work.advance) if prefetcher and prefetcher.is_on and may_be_cold else work.advance()):
+            is_complete = (
+                prefetcher.attempt(work.advance) if prefetcher and prefetcher.is_on and may_be_cold else work.advance()
+            )
+            if not is_complete:
                 self._unfinished = work
                 if self.observers is not None:
                     self.observers.on_costly(entry.items, work.costs)
@@ -172,8 +185,10 @@ class Applier:
         except WouldBlock:
             return self._prefetch(work)
         except DETERMINISTIC:
+            # Every replica fails on this entry in the same way, so stopping would take down the whole cluster, again at each
+            # restart.
             results, has_failed = self._contain(entry), True
-        is_new = changelog is not None and self._damage.learn(entry, results, has_failed=has_failed)
+        shows_damage = changelog is not None and self._damage.learn(entry, results, has_failed=has_failed)
         if self.observers is not None:
             for observe in self.observers.on_written:
                 observe(entry, store.writes)
@@ -182,10 +197,10 @@ class Applier:
         if changelog is not None:
             now_ns, ahead = machine.last_time(store), succession.versions_ahead(store)
             changelog.append(
-                index, term, now_ns, payload, entry.items, results, store.digest, counters, ahead, shows_damage=is_new
+                index, term, now_ns, payload, entry.items, results, store.digest, counters, ahead, shows_damage=shows_damage
             )
         if self.observers is not None:
-            if is_new:
+            if shows_damage:
                 self.observers.on_damage(index)
             self.observers.notify(entry.items, results)
             work.add_rest()
@@ -196,13 +211,17 @@ class Applier:
         return results
 
     def _prefetch(self, work: Application) -> asyncio.Future[None]:
-        """Undo the attempt. Threads apply the remaining items to buffers, only to read their pages."""
+        """Roll back the attempt, and load the pages that the remaining items need by dry-running them in threads."""
         assert self._prefetcher is not None
         self._store.take_back()
-        entry, self._prefetched = work.entry, work.entry.index
-        items = tuple([one for item in entry.items[max(len(work.results) - 1, 0) :] for one in _independent(item)])
-        parts = [entry._replace(items=items[at : at + _PREFETCH_ITEMS]) for at in range(0, len(items) or 1, _PREFETCH_ITEMS)]
-        return self._prefetcher.prefetch(LOG, [partial(_rehearse, part) for part in parts])
+        entry = work.entry
+        self._prefetched_index = entry.index
+        remaining = entry.items[max(len(work.results) - 1, 0) :]
+        items = tuple([step for item in remaining for step in _independent(item)])
+        parts = [
+            entry._replace(items=items[start : start + _PREFETCH_ITEMS]) for start in range(0, len(items) or 1, _PREFETCH_ITEMS)
+        ]
+        return self._prefetcher.prefetch(LOG, [partial(_dry_run, part) for part in parts])
 
     def _contain(self, entry: Entry) -> Sequence[Result]:
         """Apply a failed entry again, refusing the operations that fail."""
@@ -221,8 +240,10 @@ class Applier:
         self._store.skip(index)
 
     def mark(self, index: int, payload: bytes) -> None:
-        """Keep a view of the state, to digest the range that the payload names. If no view can be taken, only the digest is
-        missing."""
+        """Take a view of the state, to digest the key range in `payload`.
+
+        If no view can be taken, the marker is still applied, but has no digest.
+        """
         self._store.skip(index)
         try:
             view = self._store.view()
@@ -233,7 +254,7 @@ class Applier:
         self._on_marked(index, payload)
 
     def end_of(self, index: int) -> bytes:
-        """Like Marks.end_of."""
+        """Return the last key of the range at the marker `index`, or b"" if it is unknown."""
         return self._marks.end_of(index)
 
     async def state_digest(self, index: int) -> StateDigest:
@@ -254,13 +275,15 @@ class Applier:
         return capture
 
     async def install(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> None:
-        """Replace the state with a state image (keelfs.raft.api). Open views end, so captures and marks fail."""
+        """Replace the state with a state image (keelfs.raft.api). This closes all views, so open captures and marks fail."""
         async with self._installing, self._checkpointer.paused() if self._checkpointer is not None else nullcontext():
             incoming = await self._receive(index, digest, chunks)
             try:
                 self._store.adopt(incoming)
             except BaseException as error:
                 incoming.discard()
+                # An OSError promises the caller that the old state is intact, so it must not be raised once the file has been
+                # adopted.
                 if isinstance(error, StoreError) and not incoming.adopted:
                     raise _os_error(error) from error
                 raise
@@ -292,14 +315,14 @@ class Applier:
 
 
 def _independent(item: Item) -> list[Item]:
-    """An item, or the steps of a run, in a form that a thread can apply without the results of the others."""
+    """Return the item, or the steps of a run, as items that can be applied without the results of other items."""
     if type(item.op) is Run:
         return [Item(item.session, 0, 0, step) for step in item.op.steps]
     return [item._replace(after=0)]
 
 
-def _rehearse(entry: Entry, txn: ReadTxn) -> None:
-    machine.apply(WriteBuffer(cast(WriteTxn, txn)), entry)  # a buffer writes below only when it is committed
+def _dry_run(entry: Entry, txn: ReadTxn) -> None:
+    machine.apply(WriteBuffer(cast(WriteTxn, txn)), entry)  # the buffer is never committed, so `txn` is only read
 
 
 def _receive(store: LayeredStore, index: int, digest: bytes, chunks: Iterator[bytes], stop: threading.Event) -> IncomingFile:
@@ -315,7 +338,7 @@ def _write_incoming(
 ) -> IncomingFile:
     incoming = store.receive(index, digest)
     try:
-        first, rest = next(chunks, b""), _until(stop, chunks)
+        first, rest = next(chunks, b""), _until_stopped(stop, chunks)
         if first == state_copy.SEPARATOR:
             incoming.add_copy(*state_copy.decode(rest))
         else:
@@ -332,7 +355,7 @@ def _write_incoming(
     return incoming
 
 
-def _until(stop: threading.Event, chunks: Iterator[bytes]) -> Iterator[bytes]:
+def _until_stopped(stop: threading.Event, chunks: Iterator[bytes]) -> Iterator[bytes]:
     for chunk in chunks:
         if stop.is_set():
             raise StoreClosed("the request for the state was cancelled")

@@ -1,9 +1,10 @@
-"""The share of the leader that all background work has together. It grows with the backlog.
+"""Limits the share of the leader's time that all background work gets together. The share grows with the backlog.
 
-Work runs in *steps*, one at a time and in the order of their arrival. Two things enforce the share:
- - Steps rest in proportion to the CPU time that they have used. That leaves the rest to clients.
- - A step's operations overtake those of clients, which get only the rest of each log entry (writes.py). Otherwise a step would
-   wait for one change of every mount, and deletion would fall behind as mounts are added.
+Work runs in *steps*, one at a time and in order of arrival. Two mechanisms enforce the share:
+
+- Steps pause in proportion to the CPU time that they have used, which leaves the remaining time to clients.
+- A step's operations have priority over those of clients, which get only the remainder of each log entry (writes.py). Otherwise
+  a step would queue behind one change from every mount, and deletion would fall behind as mounts are added.
 """
 
 from __future__ import annotations
@@ -20,27 +21,30 @@ from keelfs.metaserver.replica.writes import Writes
 _T = TypeVar("_T")
 
 SHARE_MIN: Final = 0.2
-#: Deleting a file can be several times the work of creating it, so half would not keep up.
+#: Deleting a file can be several times the work of creating it, so with a share of one half, deletion would not keep up.
 SHARE_MAX: Final = 0.9
-#: With so many inodes or slices waiting, the share is SHARE_MAX.
+#: The backlog, in inodes or slices, at which the share reaches SHARE_MAX.
 BACKLOG_FULL: Final = 10_000
-#: Users size their steps to take less than this.
+#: Callers size their steps to take less than this.
 STEP_MAX_S: Final = 0.05
-#: A walk needs no log entry, so longer steps would gain nothing.
+#: The length of a step in `paced`. A walk needs no log entry, so longer steps would gain nothing.
 WALK_S: Final = 0.002
 
 
 class BackgroundShare:
-    """Schedules the steps of one leadership. `wait_for_store`: Checkpointer.wait_for_capacity, because background work can
-    make changes faster than the disk saves them."""
+    """Schedules the background steps of one leadership.
+
+    `wait_for_store` is Checkpointer.wait_for_capacity. It is awaited before each step, because background work can make changes
+    faster than the disk saves them.
+    """
 
     def __init__(self, writes: Writes, wait_for_store: Callable[[float], Awaitable[None]]) -> None:
         self._writes = writes
         self._wait_for_store = wait_for_store
         self._turn = asyncio.Lock()
-        self._backlogs: list[int] = []  # of the running step and the waiting ones
-        self._charged_s = 0.0  # in total
-        self._rested_s = -math.inf  # when the steps so far have had their rest
+        self._backlogs: list[int] = []  # the backlogs of the running step and of the waiting steps
+        self._charged_s = 0.0  # the total CPU time charged so far
+        self._pause_until_s = -math.inf  # when the pause that the previous steps owe is over
 
     @property
     def share(self) -> float:
@@ -53,17 +57,18 @@ class BackgroundShare:
 
     @contextlib.asynccontextmanager
     async def step(self, backlog: int) -> AsyncIterator[None]:
-        """Wait for a turn, and run one step. `backlog`: about how many inodes or slices the caller has left.
+        """Wait for a turn, and run the body as one step. `backlog` estimates the caller's remaining inodes or slices.
 
-        All other steps wait meanwhile, so await nothing but `Writes.call` with `overtakes`."""
+        All other steps wait meanwhile, so the body must await nothing but `Writes.call` with `overtakes`.
+        """
         self._backlogs.append(backlog)
         self._writes.reserved = self.share
         try:
             async with self._turn:
                 await self._wait_for_store(self.share)
-                # The credit lets a single removal free its space at once.
-                if (rest_s := self._rested_s - asyncio.get_running_loop().time()) > STEP_MAX_S:
-                    await asyncio.sleep(rest_s - STEP_MAX_S)
+                # A pause of up to STEP_MAX_S is deferred, so that a single removal frees its space immediately.
+                if (pause_s := self._pause_until_s - asyncio.get_running_loop().time()) > STEP_MAX_S:
+                    await asyncio.sleep(pause_s - STEP_MAX_S)
                 began_cpu_s = time.thread_time()
                 yield
                 self._charge(time.thread_time() - began_cpu_s)
@@ -72,7 +77,7 @@ class BackgroundShare:
             self._writes.reserved = self.share if self._backlogs else 0.0
 
     async def paced(self, items: Iterable[_T], backlog: Callable[[], int] = lambda: 0) -> AsyncIterator[_T]:
-        """Yield the items of a walk, and charge the caller's work on them. The caller may take steps in between."""
+        """Yield `items`, and charge the CPU time that the caller spends on them. The caller may run steps in between."""
         began_s, began_cpu_s = time.monotonic(), time.thread_time() - self._charged_s
         for item in items:
             yield item
@@ -84,7 +89,9 @@ class BackgroundShare:
                 began_s, began_cpu_s = time.monotonic(), time.thread_time() - self._charged_s
 
     def _charge(self, used_s: float) -> None:
-        """Add the rest for CPU time that has just been used. Beyond STEP_MAX_S, that is the time of requests in between."""
-        self._charged_s += (used_s := max(used_s, 0.0))
+        """Extend the pause to pay for `used_s` of CPU time."""
+        used_s = max(used_s, 0.0)
+        self._charged_s += used_s
+        # Time beyond STEP_MAX_S was spent on client requests that ran while the step was waiting.
         used_s = min(used_s, STEP_MAX_S)
-        self._rested_s = max(self._rested_s, asyncio.get_running_loop().time() - used_s) + used_s / self.share
+        self._pause_until_s = max(self._pause_until_s, asyncio.get_running_loop().time() - used_s) + used_s / self.share

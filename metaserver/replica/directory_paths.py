@@ -1,6 +1,6 @@
 """Finds the paths of many directories for display, without blocking the event loop.
 
-An inode does not know its name, so a name is found by listing the directory above. Each directory is listed once for all names
+An inode does not know its name, so a name is found by listing the parent directory. Each directory is listed once for all names
 needed from it, a page at a time, and the results are cached. The state may change meanwhile: a directory that is renamed or
 removed during the search may get an empty path. So does one that is too deep, because clients decide how deep a tree is.
 """
@@ -19,56 +19,61 @@ from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
 PAGE: Final = 1000
-_FEW: Final = 50
+_SHORT_PAGE: Final = 50
 _PATH_BYTES_MAX: Final = 4096
 _DEPTH_MAX: Final = _PATH_BYTES_MAX // 2
 _LIMITED_DEPTH_MAX: Final = 64
-_NOWHERE: Final = -1
+_REMOVED: Final = -1
 
 
 class DirectoryPaths:
-    """Finds directories' paths for one request; its cached names may become outdated. After it has read about `entries_max`
-    entries, it looks only at the beginning of each directory. With that limit, it also climbs fewer levels."""
+    """Finds the paths of directories. Use an instance for one request only, because its cached names become stale.
+
+    After reading about `entries_max` directory entries, it searches only the beginning of each directory. Setting that limit
+    also lowers the maximum depth.
+    """
 
     def __init__(self, txn: ReadTxn, guesses: dict[int, bytes] | None = None, *, entries_max: int = sys.maxsize) -> None:
-        """`guesses`: names that earlier requests have found, by directory. They are checked first, and new ones are added."""
+        """`guesses` maps directories to the names that earlier requests found. They are tried first, and new names
+        are added.
+        """
         self._txn = txn
         self._entries_left = entries_max
         self._depth_max = _DEPTH_MAX if entries_max == sys.maxsize else _LIMITED_DEPTH_MAX
         self._guesses = {} if guesses is None else guesses
-        self._names: dict[int, tuple[int, bytes]] = {}  # directory -> the one above it, 0 = none; its name there
+        self._names: dict[int, tuple[int, bytes]] = {}  # directory -> (parent, or 0 for a root; name in the parent)
 
     async def of(self, directories: Iterable[int]) -> dict[int, bytes]:
-        """The path of each from its volume's root, "/" for the root itself."""
-        wanted = list(directories)
-        level = set(wanted)
+        """Return each directory's path from its volume's root, by inode number. The root itself has the path "/"."""
+        inos = list(directories)
+        level = set(inos)
         async for _ in paced(range(self._depth_max + 1)):
             level = await self._look_up(level - self._names.keys())
             if not level:
                 break
-        return {ino: self._path(ino) async for ino in paced(wanted)}
+        return {ino: self._path(ino) async for ino in paced(inos)}
 
     async def _look_up(self, directories: set[int]) -> set[int]:
         """Find the names of directories, and return their parents."""
-        below: dict[int, set[int]] = {}
+        by_parent: dict[int, set[int]] = {}
         for ino in directories:
-            parent = self._above(ino)
+            parent = self._parent_of(ino)
             self._names[ino] = (parent, b"")
             if parent > 0:
-                below.setdefault(parent, set()).add(ino)
-        async for parent, children in paced(list(below.items())):
-            await self._name(parent, children)
-        return set(below)
+                by_parent.setdefault(parent, set()).add(ino)
+        async for parent, children in paced(list(by_parent.items())):
+            await self._find_names(parent, children)
+        return set(by_parent)
 
-    def _above(self, ino: int) -> int:
-        """The parent directory; 0 for a volume's root, _NOWHERE for a directory that has been removed."""
+    def _parent_of(self, ino: int) -> int:
+        """Return the parent directory, 0 for a volume's root, or _REMOVED for a directory that has been removed."""
         try:
             inode = reads.getattr(self._txn, ino)
-            return inode.parent or (0 if reads.volume(self._txn, inode.volume).root == ino else _NOWHERE)
+            return inode.parent or (0 if reads.volume(self._txn, inode.volume).root == ino else _REMOVED)
         except FsError:
-            return _NOWHERE
+            return _REMOVED
 
-    async def _name(self, parent: int, children: set[int]) -> None:
+    async def _find_names(self, parent: int, children: set[int]) -> None:
         for ino in children & self._guesses.keys():
             if (entry := directory.find(self._txn, parent, self._guesses[ino])) is not None and entry.ino == ino:
                 children.discard(ino)
@@ -76,7 +81,7 @@ class DirectoryPaths:
         after = 0
         while children:
             try:
-                page = reads.readdir(self._txn, parent, after, PAGE if self._entries_left > 0 else _FEW)
+                page = reads.readdir(self._txn, parent, after, PAGE if self._entries_left > 0 else _SHORT_PAGE)
             except FsError:
                 return  # removed meanwhile
             for name, cookie, dentry, _ in page.entries:
@@ -92,10 +97,11 @@ class DirectoryPaths:
 
     def _path(self, ino: int) -> bytes:
         parts: list[bytes] = []
-        (parent, name), size = self._names[ino], 0
+        parent, name = self._names[ino]
+        size = 0
         while parent:
             if not name or (size := size + 1 + len(name)) > _PATH_BYTES_MAX:
                 return b""
             parts.append(name)
-            parent, name = self._names.get(parent, (_NOWHERE, b""))
+            parent, name = self._names.get(parent, (_REMOVED, b""))
         return b"/" + b"/".join(reversed(parts))

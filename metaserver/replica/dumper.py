@@ -30,33 +30,38 @@ from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 
 def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int = 0) -> Iterator[bytes]:
-    """The dump of a volume, or of the tree at `path` in it; with `number`, as that snapshot has it. The snapshot is one of the
-    volume's root, or of that tree. Raises FsError, StoreError, CorruptState, ValueError."""
+    """Yield the dump of the volume `name`, or of the tree at `path` in it.
+
+    A nonzero `number` selects a snapshot to dump, which must be of the volume's root or of that tree. Raises FsError,
+    StoreError, CorruptState, ValueError.
+    """
     machine.require_format(store)
     volume = reads.volume_by_name(store, name)
     txn: ReadTxn = store
-    index, top, rest = store.index, volume.root, path
+    index, top, subpath = store.index, volume.root, path
     if number:
         if (snapshot := catalog.by_number(store, volume.id, number)) is None:
-            raise ValueError("its snapshot was deleted before it began; try again")
-        txn, index = Paged(SnapshotView(store, snapshot)), max(snapshot.version - succession.versions_ahead(store), 0)
+            raise ValueError("the snapshot was deleted before the dump began; try again")
+        txn = Paged(SnapshotView(store, snapshot))
+        index = max(snapshot.version - succession.versions_ahead(store), 0)
         if snapshot.directory != top:
-            top, rest = Ino(snapshot.directory), b""
-    root = reads.resolve(txn, top, rest)
-    about = tree_dump.header(store, volume, root, path=path, index=index, cluster_id=cluster_id, dump=uuid.uuid4().hex)
-    about.now_ns = time.time_ns()
-    if number:  # its inodes either still exist, or are saved under one of the volume's snapshots
-        about.nodes_max += catalog.saved_inodes(store, volume.id)
-    above = list(barriers.way_up(store, root.parent, volume.root)) if root.parent else []
-    own = barriers.permissions_of(txn, root)
-    confined = own.copied_by(0, barriers.between(store, above, (), 0))
-    losses = Losses().add(own.lost_in(confined), b"the volume's root")
-    for directory in above:
+            top, subpath = Ino(snapshot.directory), b""
+    root = reads.resolve(txn, top, subpath)
+    header = tree_dump.header(store, volume, root, path=path, index=index, cluster_id=cluster_id, dump=uuid.uuid4().hex)
+    header.now_ns = time.time_ns()
+    if number:  # the snapshot's inodes either still exist, or are saved under one of the volume's snapshots
+        header.nodes_max += catalog.saved_inodes(store, volume.id)
+    ancestors = list(barriers.way_up(store, root.parent, volume.root)) if root.parent else []
+    permissions = barriers.permissions_of(txn, root)
+    confined = permissions.copied_by(0, barriers.between(store, ancestors, (), 0))
+    losses = Losses().add(permissions.lost_in(confined), b"the volume's root")
+    for directory in ancestors:
         if directory is not None and directory.nlink:
             losses.add(barriers.settings_of(store, directory), b"a directory above the dumped one")
-    about.warnings.extend(losses.lines())
-    pieces = tree_dump.file_of(txn, about, root, confined)
-    yield next(pieces)  # no renewal before the first batch: the ACLs of `root` may get other numbers
+    header.warnings.extend(losses.lines())
+    pieces = tree_dump.file_of(txn, header, root, confined)
+    # Do not renew the transaction before the first batch, because the ACLs of `root` could have different numbers afterwards.
+    yield next(pieces)
     for piece in pieces:
         yield piece
         if number:

@@ -24,7 +24,7 @@ from keelfs.core.operations import OPERATIONS
 from keelfs.protocol import wire
 from keelfs.protos import dump_pb2, meta_pb2, raft_pb2, wide_times
 
-#: An item, the client's request that it was decoded from, and whatever else its owner keeps with it.
+#: An item, the encoded client request that it came from (if any), and further fields that this module ignores.
 _Logged = tuple[ops.Item, bytes | None, *tuple[object, ...]]
 
 _Read = Callable[[Any], ops.Op]
@@ -33,7 +33,7 @@ _Write = Callable[[Any, Any], None]
 _REGULAR: Final = 8
 
 
-# --- what the service does: reading ---------------------------------------------------------------------------------
+# -- decoding the service's own operations ------------------------------------------------------------------------------
 
 
 def _set_quota(m: raft_pb2.SetQuota) -> ops.Op:
@@ -55,7 +55,7 @@ def _raise_format(m: raft_pb2.RaiseFormat) -> ops.Op:
 
 
 def _begin_load(m: raft_pb2.BeginLoad) -> ops.Op:
-    origins = tuple([LoadOrigin(one.number, one.prefix, one.owned, one.last, one.uuid) for one in m.origins])
+    origins = tuple([LoadOrigin(origin.number, origin.prefix, origin.owned, origin.last, origin.uuid) for origin in m.origins])
     return ops.BeginLoad(m.name, m.settings_json, m.dump, m.nodes_max, origins)
 
 
@@ -67,33 +67,35 @@ def _load_nodes(m: raft_pb2.LoadNodes) -> ops.Op:
 
 
 def load_nodes(volume: int, batch: int, encoded: bytes) -> ops.LoadNodes:
-    """The op that takes in a batch of a dump. Raises DecodeError."""
-    found = dump_pb2.Batch.FromString(encoded)
+    """Decode a batch of a dump into the operation that loads it. Raises DecodeError."""
+    message = dump_pb2.Batch.FromString(encoded)
     owners = [
-        LoadedOwner(ops.QUOTA_GROUP if one.group else ops.QUOTA_USER, one.number, _limits(one.limits, one.HasField("limits")))
-        for one in found.owners
+        LoadedOwner(
+            ops.QUOTA_GROUP if owner.group else ops.QUOTA_USER, owner.number, _limits(owner.limits, owner.HasField("limits"))
+        )
+        for owner in message.owners
     ]
-    return ops.LoadNodes(volume, batch, encoded, tuple([_loaded_node(node) for node in found.nodes]), tuple(owners))
+    return ops.LoadNodes(volume, batch, encoded, tuple([_loaded_node(node) for node in message.nodes]), tuple(owners))
 
 
-def _limits(m: dump_pb2.Limits | raft_pb2.SetQuota, there: bool) -> Limits | None:
-    return Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes) if there else None
+def _limits(m: dump_pb2.Limits | raft_pb2.SetQuota, is_set: bool) -> Limits | None:
+    return Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes) if is_set else None
 
 
 def _loaded_chunk(m: dump_pb2.Chunk) -> LoadedChunk:
-    digests = tuple([(one.slice, one.digests) for one in m.digests])
-    classes = tuple([(one.slice, one.name, one.since_ns) for one in m.classes])
+    digests = tuple([(record.slice, record.digests) for record in m.digests])
+    classes = tuple([(record.slice, record.name, record.since_ns) for record in m.classes])
     return LoadedChunk(m.index, m.extents, tuple(m.shared_slices), digests, classes)
 
 
 def _loaded_node(m: dump_pb2.Node) -> LoadedNode:
-    chunks = tuple([_loaded_chunk(one) for one in m.chunks])
-    inline = tuple([(one.slice, one.data) for one in m.inline])
+    chunks = tuple([_loaded_chunk(chunk) for chunk in m.chunks])
+    inline = tuple([(record.slice, record.data) for record in m.inline])
     atime_ns, mtime_ns = wide_times.join(m.atime_s, m.atime_ns), wide_times.join(m.mtime_s, m.mtime_ns)
     common = (m.parent, m.name, m.mode, m.uid, m.gid, m.size, atime_ns, mtime_ns, m.ctime_ns, m.btime_ns, chunks, inline)
     if m.mode >> 12 == _REGULAR and not (m.flags or m.acl or m.xattrs or m.removed_from):
         return LoadedNode(*common)
-    attributes = tuple([(one.name, one.value) for one in m.xattrs])
+    attributes = tuple([(xattr.name, xattr.value) for xattr in m.xattrs])
     limits = _limits(m.limits, m.HasField("limits"))
     rare = (
         m.flags,
@@ -125,8 +127,8 @@ def _clone_piece(m: raft_pb2.ClonePiece) -> ClonePiece:
         m.target,
         m.acl,
         m.default_acl,
-        tuple([(one.name, one.value) for one in m.xattrs]),
-        tuple([(one.index, one.extents) for one in m.chunks]),
+        tuple([(xattr.name, xattr.value) for xattr in m.xattrs]),
+        tuple([(chunk.index, chunk.extents) for chunk in m.chunks]),
     )
 
 
@@ -135,11 +137,15 @@ def decode_repair(m: raft_pb2.Repair) -> ops.Repair:
     return ops.Repair(changes, tuple([Correction(c.key, c.bytes, c.files, c.dirs) for c in m.corrections]))
 
 
-# --- and writing: `m` is the item's field for the op, already there (a field whose values are all zero is written too) ---
+# -- encoding the service's own operations ------------------------------------------------------------------------------
+# `m` is the item's field for the operation. It is already marked as present, so it is written even if all its values are zero.
 
 
 def _write_set_quota(m: raft_pb2.SetQuota, op: ops.SetQuota) -> None:
-    m.volume_id, m.kind, m.number, m.unset = op.volume, raft_pb2.SetQuota.Kind.ValueType(op.kind), op.number, op.limits is None
+    m.volume_id = op.volume
+    m.kind = raft_pb2.SetQuota.Kind.ValueType(op.kind)
+    m.number = op.number
+    m.unset = op.limits is None
     if op.limits is not None:
         m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes = op.limits
 
@@ -151,8 +157,8 @@ def _write_load_nodes(m: raft_pb2.LoadNodes, op: ops.LoadNodes) -> None:
 def fill_repair(message: raft_pb2.Repair, op: ops.Repair) -> None:
     for key, expected, value in op.changes:
         message.changes.add(key=key, expected=expected, value=value or b"", remove=value is None)
-    for one in op.corrections:
-        message.corrections.add(key=one.key, bytes=one.bytes, files=one.files, dirs=one.dirs)
+    for correction in op.corrections:
+        message.corrections.add(key=correction.key, bytes=correction.bytes, files=correction.files, dirs=correction.dirs)
 
 
 def _write_grow_clone(m: raft_pb2.GrowClone, op: ops.GrowClone) -> None:
@@ -179,16 +185,18 @@ def _write_turn_mirror(m: raft_pb2.TurnMirror, op: ops.TurnMirror) -> None:
 
 
 def _copying_writer(op_type: type[ops.Op], message: Descriptor) -> _Write:
-    """The writer of a message that has the fields of its operation."""
+    """Return a writer that copies an operation's fields to the corresponding fields of its message."""
     names = wire.message_fields(op_type, message)
     return lambda m, op: m.MergeFrom(type(m)(**{name: _plain(getattr(op, field)) for field, name in names.items()}))
 
 
 def _plain(value: Any) -> Any:
-    """Convert a field of an operation for the constructor of a message, which takes a dict for each message inside it."""
+    """Convert an operation's field to an argument for a protobuf constructor, which takes nested messages as dicts."""
     if isinstance(value, ops.Cred | ops.OwnerCheck):
         return dataclasses.asdict(value)
-    return [one._asdict() if hasattr(one, "_asdict") else one for one in value] if isinstance(value, tuple) else value
+    if isinstance(value, tuple):
+        return [element._asdict() if hasattr(element, "_asdict") else element for element in value]
+    return value
 
 
 #: The readers and writers that do more than copy fields.
@@ -203,14 +211,14 @@ _BY_HAND: Final[dict[str, tuple[_Read, _Write | None]]] = {
     "raise_format": (_raise_format, None),
 }
 _MESSAGES: Final = wire.messages_of(raft_pb2.Item) | wire.messages_of(meta_pb2.Request)
-#: Of the operations that only the service proposes.
+#: The readers of the operations that only the service proposes, by kind.
 READERS: Final[dict[str, _Read]] = {
     kind: _BY_HAND[kind][0] if kind in _BY_HAND else wire.copying_decoder(op, _MESSAGES[kind])
     for kind, op in OPERATIONS.items()
     if op.declared.sent is None
 }
 assert _BY_HAND.keys() <= READERS.keys(), "a row of _BY_HAND belongs to no operation, so it would never run"
-#: Of all that it proposes.
+#: The writers of all operations that the service proposes, including those that clients can send too.
 _WRITERS: Final[dict[str, _Write]] = {
     kind: (_BY_HAND[kind][1] if kind in _BY_HAND else None) or _copying_writer(op, _MESSAGES[kind])
     for kind, op in OPERATIONS.items()
@@ -219,10 +227,10 @@ _WRITERS: Final[dict[str, _Write]] = {
 
 
 def encode_service_op(item: raft_pb2.Item, op: ops.Op) -> None:
-    """Write an operation of the service into a log item. One that clients send too is written as a request."""
+    """Write an operation of the service into a log item. If clients can send it too, it is encoded as a client request."""
     kind = op.declared.kind
     if kind not in _WRITERS:
-        raise TypeError(f"{type(op).__name__} is no operation of the service")
+        raise TypeError(f"{type(op).__name__} is not an operation of the service")
     carrier = item if kind in READERS else meta_pb2.Request()
     message = getattr(carrier, kind)
     message.SetInParent()
@@ -251,7 +259,7 @@ def decode_entry(index: int, payload: bytes) -> ops.Entry:
     try:
         logged = raft_pb2.LogEntry.FromString(payload)
     except DecodeError as error:
-        raise CorruptState(f"log entry {index} is no LogEntry ({len(payload)} bytes)") from error
+        raise CorruptState(f"log entry {index} is not a valid LogEntry ({len(payload)} bytes)") from error
     items = tuple([_decode_item(item) for item in logged.items])
     return ops.Entry(index, logged.now_ns, items, logged.volume, logged.switched, logged.wall_ns)
 
@@ -266,8 +274,8 @@ def encode_payload(
     """Encode one log entry. A client's item is stored as its encoded request."""
     logged = raft_pb2.LogEntry(now_ns=now_ns, volume=volume, switched=switched, wall_ns=wall_ns)
     add = logged.items.add
-    for one in items:
-        item, request = one[0], one[1]
+    for fields in items:
+        item, request = fields[0], fields[1]
         if request is not None:
             add(session=item.session, seq=item.seq, acked_seq=item.acked_seq, client=request)
         else:

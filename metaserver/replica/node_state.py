@@ -20,7 +20,7 @@ IMAGES_NAME: Final = "images"  # in the data directory
 
 @dataclass(frozen=True, slots=True)
 class SavedImage:
-    """The state as of `index`, in an open file without a name. So nothing is left behind when this process dies."""
+    """The state as of `index`, in an open but unlinked file, so that nothing is left behind if this process dies."""
 
     file: BinaryIO
     index: int
@@ -36,7 +36,7 @@ class NodeState:
         self._disk = RealDisk()
 
     async def mark(self, payload: bytes) -> int:
-        """Have every node compute a digest at an index, and return the index."""
+        """Log a marker at which every node computes a digest, and return its index."""
         return await self._replicator.propose_marker(payload)
 
     def end_of(self, index: int) -> bytes:
@@ -50,21 +50,21 @@ class NodeState:
     async def save(self) -> SavedImage:
         """Save a state image. Raises OSError, StoreError."""
         path = await self._replicator.save_image()
-        return self._take(path)  # not in a thread: after a cancellation, nobody would close the file
+        return self._open_and_unlink(path)  # not in a thread, where a cancellation would leak the open file
 
     def saved_bytes(self) -> int:
-        """How much a running `save` has written; 0 if that is not known. Blocks."""
+        """Return the bytes that a running `save` has written so far, or 0 if unknown. Blocks on the disk."""
         drafts = f"{SAVE_PREFIX}*/*{DRAFT_SUFFIX}"
         try:
             return sum(path.stat().st_size for path in (self._directory / IMAGES_NAME).glob(drafts))
         except OSError:
             return 0
 
-    def _take(self, path: Path) -> SavedImage:
+    def _open_and_unlink(self, path: Path) -> SavedImage:
         try:
             with ImageReader(self._disk, str(path)) as reader:
                 return SavedImage(path.open("rb"), reader.header.index)
         finally:
             with contextlib.suppress(OSError):
                 path.unlink()
-                path.parent.rmdir()  # unless something else is in it
+                path.parent.rmdir()  # fails harmlessly if the directory is not empty

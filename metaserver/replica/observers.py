@@ -1,4 +1,4 @@
-"""Who is notified of applied operations.
+"""Notifies observers of applied operations.
 
 While this node leads, its tables of sessions, open files and caches (leader/leader_state.py) must follow the state exactly. So
 they are updated from the applied entries, in index order, inside `Applier.apply` and before any answer is sent. Proposals would
@@ -14,10 +14,10 @@ from typing import Final, Protocol
 
 from keelfs.core.entry import Entry, Item, MirrorRecord, Op, Result, Run
 
-#: Gets a successful operation, with its sender, and its result.
+#: Called with the item and the result of a successful operation.
 Handler = Callable[[Item, Result], None]
 Handlers = Mapping[type[Op], Handler]
-#: Gets the operations of an entry and their results, whatever they are.
+#: Called with all items of an entry and their results, including failures.
 EntryObserver = Callable[[Sequence[Item], Sequence[Result]], None]
 
 _PARTS: Final = attrgetter("parts")
@@ -31,8 +31,11 @@ class Observer(Protocol):
 
 
 class Observers:
-    """The observers of one leadership. They handle each operation in the given order; `each_entry` follows. At a mirror, the
-    operations are those of the source's entries. The steps of a run come as operations of their own, before the run."""
+    """The observers of one leadership.
+
+    Each operation is passed to the observers in the given order, and then the whole entry to `each_entry`. On a mirror, they
+    see the operations of the source's entries. The steps of a run are reported as separate operations, before the run itself.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,8 @@ class Observers:
         self.on_damage = on_damage
         self.on_written = on_written
         self.on_costly = on_costly
-        self.on_replaced: Callable[[], None] = lambda: None  # a state image was installed, so they have missed entries
+        # Called when a state image has been installed, which means that the observers have missed entries.
+        self.on_replaced: Callable[[], None] = lambda: None
         self._handlers: dict[type[Op], tuple[Handler, ...]] = {}
         self._each_entry = each_entry
         for observer in observers:
@@ -74,25 +78,27 @@ class Observers:
 
 
 def _of_source(items: Sequence[Item], results: Sequence[Result]) -> tuple[list[Item], list[Result]]:
-    """The operations of the source's entries that a mirror's entry contains, and their results."""
-    told: list[Item] = []
-    gave: list[Result] = []
+    """Unwrap a mirror's entry into the source's items and their results."""
+    source_items: list[Item] = []
+    source_results: list[Result] = []
     for item, result in zip(items, results, strict=True):
         if isinstance(item.op, MirrorRecord) and result.parts:
-            told += item.op.entry.items
-            gave += result.parts
-    return told, gave
+            source_items += item.op.entry.items
+            source_results += result.parts
+    return source_items, source_results
 
 
 def _with_steps(items: Sequence[Item], results: Sequence[Result]) -> tuple[list[Item], list[Result]]:
-    """The items and results, with the steps of each run that has just taken effect in front of it."""
-    told: list[Item] = []
-    gave: list[Result] = []
+    """Return the items and results, with the steps of each newly applied run inserted before the run."""
+    all_items: list[Item] = []
+    all_results: list[Result] = []
     for item, result in zip(items, results, strict=True):
         if type(item.op) is Run and result.parts:
             session, seq, acked_seq, _, at_ns, identity, after, is_late, seen, _, _ = item
-            told += [Item(session, seq, acked_seq, step, at_ns, identity, after, is_late, seen, True) for step in item.op.steps]
-            gave += result.parts
-        told.append(item)
-        gave.append(result)
-    return told, gave
+            all_items += [
+                Item(session, seq, acked_seq, step, at_ns, identity, after, is_late, seen, True) for step in item.op.steps
+            ]
+            all_results += result.parts
+        all_items.append(item)
+        all_results.append(result)
+    return all_items, all_results

@@ -25,7 +25,8 @@ from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, text_names
 
 PAGE: Final = 500
-#: A path and its raw twin take up to 16 KiB, and by default gRPC clients refuse messages above 4 MiB.
+#: The accounts per message. A path in both its text and raw forms takes up to 16 KiB, and by default gRPC clients refuse
+#: messages above 4 MiB.
 PER_MESSAGE: Final = 200
 GRACE_S: Final = 7 * 24 * 3600
 _NS: Final = 1_000_000_000
@@ -54,68 +55,70 @@ def account(txn: ReadTxn, volume: Volume, kind: int, number: int) -> OwnedAccoun
     return OwnedAccount(kind, number, quotas.of_owner(txn, volume.id, _OWNERS[kind], number))
 
 
-def changed_limits(held: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Limits | None:
-    """An account's new limits: those in the request, and the others unchanged. None: no limits of its own."""
+def changed_limits(stored: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Limits | None:
+    """Return an account's limits, updated with the fields set in the request, or None if the request unsets them."""
     if request.unset:
         return None
-    before = held.limits or Limits(grace_s=GRACE_S)
+    before = stored.limits or Limits(grace_s=GRACE_S)
     return before._replace(**{field.name: value for field, value in request.ListFields() if field.name in Limits._fields})
 
 
-def described(txn: ReadTxn, volume: Volume, one: OwnedAccount, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
-    """An account in the form of the admin protocol."""
-    held, limits = one.held, one.held.limits
-    told = admin_pb2.Quota(
+def described(txn: ReadTxn, volume: Volume, owned: OwnedAccount, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
+    """Convert an account to a Quota message of the admin protocol."""
+    stored, limits = owned.held, owned.held.limits
+    quota = admin_pb2.Quota(
         volume=volume.name,
-        kind=admin_pb2.QuotaKind.ValueType(one.kind),
-        number=one.number,
+        kind=admin_pb2.QuotaKind.ValueType(owned.kind),
+        number=owned.number,
         **text_names.fields("path", path),
-        bytes_used=held.bytes,
-        files=held.files,
-        dirs=held.dirs,
-        inherited=held.inherited,
+        bytes_used=stored.bytes,
+        files=stored.files,
+        dirs=stored.dirs,
+        inherited=stored.inherited,
     )
-    if one.kind == ops.QUOTA_DIRECTORY:
-        budget = budgets.of_account(txn, keys.tree(one.number))
-        told.kept_bytes, told.kept_inodes = budget.other
-        told.kept_bytes_charged, told.kept_inodes_charged = budgets.overhang(budget, limits) if limits else budgets.NOTHING
+    if owned.kind == ops.QUOTA_DIRECTORY:
+        budget = budgets.of_account(txn, keys.tree(owned.number))
+        quota.kept_bytes, quota.kept_inodes = budget.other
+        quota.kept_bytes_charged, quota.kept_inodes_charged = budgets.overhang(budget, limits) if limits else budgets.NOTHING
     if limits is not None:
-        told.limits.CopyFrom(admin_pb2.Limits(**limits._asdict()))
-        key = keys.owner(volume.id, _OWNERS[one.kind], one.number) if one.kind else keys.tree(one.number)
-        told.trash_bytes_used, told.trash_inodes_used = budgets.of_account(txn, key).kept
-        told.trash_bytes_max, told.trash_inodes_max = limits.budget
-        if held.since_ns:
-            told.soft_exceeded_since_ns = held.since_ns
-            told.grace_left_s = limits.grace_s - (now_ns - held.since_ns) // _NS
-    return told
+        quota.limits.CopyFrom(admin_pb2.Limits(**limits._asdict()))
+        key = keys.owner(volume.id, _OWNERS[owned.kind], owned.number) if owned.kind else keys.tree(owned.number)
+        quota.trash_bytes_used, quota.trash_inodes_used = budgets.of_account(txn, key).kept
+        quota.trash_bytes_max, quota.trash_inodes_max = limits.budget
+        if stored.since_ns:
+            quota.soft_exceeded_since_ns = stored.since_ns
+            quota.grace_left_s = limits.grace_s - (now_ns - stored.since_ns) // _NS
+    return quota
 
 
 async def with_paths(
     txn: ReadTxn, volume: Volume, accounts: list[OwnedAccount], now_ns: int, entries_max: int = sys.maxsize
 ) -> list[admin_pb2.Quota]:
-    """The accounts described, directories with their paths."""
+    """Convert accounts to Quota messages, and look up the paths of the directories among them."""
     paths = await DirectoryPaths(txn, entries_max=entries_max).of(
-        one.number for one in accounts if one.kind == ops.QUOTA_DIRECTORY
+        owned.number for owned in accounts if owned.kind == ops.QUOTA_DIRECTORY
     )
-    return [described(txn, volume, one, now_ns, b"" if one.kind else paths[one.number]) for one in accounts]
+    return [described(txn, volume, owned, now_ns, b"" if owned.kind else paths[owned.number]) for owned in accounts]
 
 
 async def limited(txn: ReadTxn, volume: Volume, *, everybody: bool = False) -> AsyncGenerator[list[OwnedAccount], None]:
-    """The accounts with limits, in pages: directories, then users, then groups. With `everybody`, users and groups without
-    limits are included."""
+    """Yield the accounts that have limits, in pages: directories, then users, then groups.
+
+    With `everybody`, users and groups without limits are included.
+    """
     after = 0
     while page := list(islice(quotas.limited_directories(txn, volume.id, after), PAGE)):
-        yield [OwnedAccount(ops.QUOTA_DIRECTORY, *one) for one in page]
+        yield [OwnedAccount(ops.QUOTA_DIRECTORY, *row) for row in page]
         after = page[-1][0]
         await asyncio.sleep(0)
     for kind, prefix in _OWNERS.items():
         after = -1
         while page := list(islice(quotas.owners(txn, volume.id, prefix, after), PAGE)):
-            if found := [OwnedAccount(kind, *one) for one in page if everybody or _has_own_limits(one[1])]:
-                yield found
+            if accounts := [OwnedAccount(kind, *row) for row in page if everybody or _has_own_limits(row[1])]:
+                yield accounts
             after = page[-1][0]
             await asyncio.sleep(0)
 
 
-def _has_own_limits(held: KeptAccount) -> bool:
-    return held.limits is not None and not held.inherited
+def _has_own_limits(stored: KeptAccount) -> bool:
+    return stored.limits is not None and not stored.inherited

@@ -18,7 +18,7 @@ from keelfs.base.clock import Alarm
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.errors import OutcomeUnknown, ReplicationError
 
-#: Called with None when the state is current, otherwise with the reason why that is unknown.
+#: Called with None when the state is current, or with the error that prevented the confirmation.
 Reached = Callable[[ReplicationError | None], None]
 
 ROUNDS_MAX: Final = 4
@@ -34,13 +34,15 @@ class NoQuorum(OutcomeUnknown):
 
 
 class Barrier:
-    """The read barrier of one leadership (leader/elected_state.py). Use it on the event loop only. `on_fatal` is called with a
-    bug in a callback."""
+    """The read barrier of one leadership (leader/elected_state.py). Use it on the event loop only.
+
+    `on_fatal` is called with any unexpected exception from a callback.
+    """
 
     def __init__(
         self, confirm: Callable[[Done], None], on_fatal: Callable[[BaseException], None], *, wait_max_s: float
     ) -> None:
-        """`confirm`: see Replicator.confirm."""
+        """`confirm` starts a round, like Replicator.confirm."""
         self._confirm = confirm
         self._loop = asyncio.get_running_loop()
         self._on_fatal = on_fatal
@@ -83,35 +85,36 @@ class Barrier:
 
     def _start(self) -> None:
         self._scheduled = False
+        # Close the list before the round starts. A waiter that joined later could miss a write acknowledged in between.
         waiting, self._waiting = self._waiting, []
         if self._closed is not None:
-            self._tell(waiting, self._closed)
+            self._notify(waiting, self._closed)
             return
         number = next(self._numbers)
         self._rounds[number] = (self._loop.time() + self._wait_max_s, waiting)
         self._alarm.set(self._wait_max_s)
         try:
-            self._confirm(partial(self._ended, number))
+            self._confirm(partial(self._finish_round, number))
         except Exception as bug:
             self._on_fatal(bug)
-            self._ended(number, OutcomeUnknown(f"the server failed: {bug!r}"))
+            self._finish_round(number, OutcomeUnknown(f"the server failed: {bug!r}"))
 
     def _expire(self) -> None:
-        """End the rounds that are overdue, and wait for the oldest of the others."""
+        """Fail the overdue rounds, and set the alarm for the oldest remaining one."""
         for number, (deadline, _) in tuple(self._rounds.items()):
             if deadline > self._loop.time():
                 self._alarm.set(deadline - self._loop.time())
                 return
-            self._ended(number, NoQuorum(f"no majority of the cluster has answered for {self._wait_max_s:g} s"))
+            self._finish_round(number, NoQuorum(f"no majority of the cluster has answered for {self._wait_max_s:g} s"))
 
-    def _ended(self, number: int, outcome: object) -> None:
-        """Start the next round if there are waiters, and notify those of the finished one, unless it has expired."""
+    def _finish_round(self, number: int, outcome: object) -> None:
+        """Notify a round's waiters, and schedule the next round. Does nothing if the round has already expired."""
         if number in self._rounds:
             _, waiting = self._rounds.pop(number)
             self._schedule()
-            self._tell(waiting, outcome if isinstance(outcome, ReplicationError) else None)
+            self._notify(waiting, outcome if isinstance(outcome, ReplicationError) else None)
 
-    def _tell(self, waiting: list[Reached], error: ReplicationError | None) -> None:
+    def _notify(self, waiting: list[Reached], error: ReplicationError | None) -> None:
         for reached in waiting:
             try:
                 reached(error)

@@ -67,7 +67,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator
 
 
 def own_addresses(config: ServerConfig) -> Addresses | None:
-    """Where others reach this node of a cluster. None if the configuration does not tell, as with 0.0.0.0 or port 0."""
+    """Return the addresses at which others can reach this node, or None if they are unknown, as with 0.0.0.0 or port 0."""
     peer = config.advertise_peer or config.peer_listen or ""
-    own = Addresses(peer, config.advertise_client or config.listen, config.advertise_admin or config.admin)
-    return own if all(map(is_address, own)) else None
+    addresses = Addresses(peer, config.advertise_client or config.listen, config.advertise_admin or config.admin)
+    return addresses if all(map(is_address, addresses)) else None

@@ -1,6 +1,6 @@
 """Continuous comparison of the nodes' states, one range of keys after the other.
 
-The chain digest, which is compared with every acknowledgement, detects a node that has computed something else. It does not
+The chain digest, which is compared with every acknowledgement, detects a node that computed a different result. It does not
 detect a value that was damaged on disk. So the leader logs markers that name a range (store/marks.py). Every node digests the
 range at the marker, in small steps of a worker thread, and reports the digest to the leader. A node that differs from a
 majority of the voters stops permanently (raft/consensus/state_reports.py and raft/offline/diverged.py).
@@ -8,7 +8,7 @@ majority of the voters stops permanently (raft/consensus/state_reports.py and ra
 The ranges are spread so that a pass over the state takes `interval_s`, or longer if the nodes would be busy for more than a
 fifth of the time. Every node sees the markers, so a new leader continues the pass.
 
-`keelfs cluster verify` uses its own markers, which stop no node.
+`keelfs cluster verify` uses its own markers, which never stop a node.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from keelfs.raft.errors import ReplicationError
 _log = get_logger(__name__)
 
 JITTER: Final = 0.25
-HURRY_S: Final = 60.0  # the shortest time between a comparison and the next hurried one
-REST: Final = 4.0  # the shortest pause after a range, as a multiple of the time that the leader took for it
-PATIENCE_S: Final = 10.0  # how long the leader waits for the others' reports, in addition to that pause
+HURRY_S: Final = 60.0  # the minimum interval between two passes triggered by `hurry`
+PAUSE_FACTOR: Final = 4.0  # the shortest pause after a range, as a multiple of the time that the leader took for it
+REPORT_TIMEOUT_S: Final = 10.0  # how long the leader waits for the others' reports, in addition to that pause
 _POLL_S: Final = 0.05
 
 
@@ -60,13 +60,13 @@ class SelfVerification:
         self._reporting = BackgroundTasks()
         self._hurry_from_s = 0.0
         self._hurried = asyncio.Event()
-        self._hurried_ranges = 0  # how many more are compared without a pause
+        self._hurried_ranges = 0  # how many more ranges are compared without the usual interval
         self._after = b""  # where the next range begins
         self._silent: set[str] = set()  # voters that have missed a range of this pass
-        self._has_differed = False  # in this pass
+        self._has_differed = False  # whether this pass has found a mismatch
 
     def marked(self, index: int, payload: bytes) -> None:
-        """Report the digest for an applied marker, if it is one of ours."""
+        """Report the digest for an applied marker, if the marker belongs to the periodic comparison."""
         if marks.decode(payload).is_periodic:
             self._reporting.start(self._report(index), f"self-verification {index}")
 
@@ -79,11 +79,11 @@ class SelfVerification:
                     async with asyncio.timeout(self.pause_s()):
                         await self._hurried.wait()
             self._hurried_ranges = max(self._hurried_ranges - 1, 0)
-            if self._leads() and len(self._in_reach()) >= 2:
+            if self._leads() and len(self._reachable_voters()) >= 2:
                 await self._verify()
 
     def pause_s(self) -> float:
-        """The time until the next range, plus or minus a quarter."""
+        """Return the seconds to wait before the next range, with a jitter of 25%."""
         return self._interval_s / self._ranges() * self._rng.uniform(1 - JITTER, 1 + JITTER)
 
     def hurry(self) -> None:
@@ -110,7 +110,7 @@ class SelfVerification:
         self._after = digest.end
         self._cluster.report_state(index, digest.state)
 
-    def _in_reach(self) -> set[str]:
+    def _reachable_voters(self) -> set[str]:
         """The reachable voters, including this node. A comparison needs at least two."""
         progress = self._cluster.progress()
         voters = self._cluster.membership.voters
@@ -122,29 +122,29 @@ class SelfVerification:
         began_s = clock()
         try:
             index = await self._cluster.propose_marker(payload)
-            own = await self._applier.state_digest(index)
+            own_digest = await self._applier.state_digest(index)
         except (ReplicationError, LookupError) as error:
             _log.info("the states of the nodes were not compared", reason=str(error))
             return
-        rested_s = clock() + REST * (clock() - began_s)
-        while self._leads() and clock() < rested_s + PATIENCE_S:
-            if self._in_reach() <= self._cluster.state_reports(index).keys():
+        pause_until_s = clock() + PAUSE_FACTOR * (clock() - began_s)
+        while self._leads() and clock() < pause_until_s + REPORT_TIMEOUT_S:
+            if self._reachable_voters() <= self._cluster.state_reports(index).keys():
                 break
             await asyncio.sleep(_POLL_S)
         if self._leads():
-            self._tell(own, after)
-        await asyncio.sleep(rested_s - clock())
+            self._log_outcome(own_digest, after)
+        await asyncio.sleep(pause_until_s - clock())
 
-    def _tell(self, own: marks.StateDigest, after: bytes) -> None:
-        """Log a range that differs, and the end of a pass. A missing report is no difference."""
-        reports, voters = self._cluster.state_reports(own.index), self._cluster.membership.voters
+    def _log_outcome(self, own_digest: marks.StateDigest, after: bytes) -> None:
+        """Log a mismatch in this range, and the end of a pass. A missing report does not count as a mismatch."""
+        reports, voters = self._cluster.state_reports(own_digest.index), self._cluster.membership.voters
         self._silent |= voters - reports.keys()
-        if others := sorted(name for name, digest in reports.items() if digest != own.state):
+        if others := sorted(name for name, digest in reports.items() if digest != own_digest.state):
             self._has_differed = True
-            keys = f"{marks.shown(after).hex()}..{marks.shown(own.end).hex()}"
-            _log.error("the nodes do not hold the same state", index=own.index, keys=keys, unlike_the_leader=others)
-        if not own.end:
+            keys = f"{marks.shown(after).hex()}..{marks.shown(own_digest.end).hex()}"
+            _log.error("the nodes do not hold the same state", index=own_digest.index, keys=keys, unlike_the_leader=others)
+        if not own_digest.end:
             if not self._has_differed:
                 nodes, silent = sorted(voters - self._silent), sorted(self._silent)
-                _log.info("the nodes hold the same state", index=own.index, nodes=nodes, silent=silent)
+                _log.info("the nodes hold the same state", index=own_digest.index, nodes=nodes, silent=silent)
             self._silent, self._has_differed = set(), False

@@ -5,7 +5,7 @@ it must be added to this list.
 
 An unreadable state raises CorruptState, and the list is not completed.
 
-A separate process reads the last checkpoint, as for a dump (dumper.py). It writes each piece after its length as u32:
+A separate process reads the last checkpoint, as for a dump (dumper.py). It writes each piece with a u32 length prefix:
 
     python -m keelfs.metaserver.replica.slices_in_use STATE_DIRECTORY copies|SPOOL
 """
@@ -34,7 +34,8 @@ from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.pairs import Pair
 from keelfs.protos import admin_pb2
 
-#: Keys and slices per piece. A piece may exceed this by the slices of one chunk. An empty one shows that the scan goes on.
+#: The number of keys and slices per piece. A piece may exceed this by the slices of one chunk. An empty piece shows that the
+#: scan is still making progress.
 PIECE_ITEMS: Final = 1 << 16
 #: The prefixes of the keys that can refer to slices.
 OWNERS: Final = (keys.CHUNK, keys.VERSION)
@@ -45,17 +46,20 @@ _RENEW_KEYS: Final = 4096
 def pieces(
     view: ReadTxn, index: int, *, copies: bool = False, owners: Iterable[Pair] | None = None
 ) -> Iterator[admin_pb2.SlicesInUsePiece]:
-    """All pieces of the list; the last one has `end` set. With `copies`, they include sizes, and the volumes of the slices that
-    a mirror's store should have. `owners`: the pairs of OWNERS, if reading them moves `view` on. The allocations and the delete
-    queue are read after them, so that all are of its last state. Raises CorruptState, StoreError."""
-    following, next_ino = (counter(view, key) for key in (keys.NEXT_SLICE, keys.NEXT_INO))
-    begin = partial(admin_pb2.SlicesInUsePiece, index=index, next_slice=following, next_ino=next_ino)
-    piece = begin()
-    at = mirror.find(view) if copies else None
-    if at is not None:
-        piece.source_index, piece.source_ns = at.index, at.now_ns
-    wanted = Chosen(view, at.store.only if at is not None and at.store is not None else ())
-    away = moves.incomplete(view)
+    """Yield the list in pieces. The last piece has `end` set.
+
+    With `copies`, the pieces include sizes, and the volumes of the slices that a mirror's store should have. `owners` replaces
+    the scan of the OWNERS prefixes, and may advance `view` to newer states while it is read. The allocations and the delete
+    queue are read afterwards, so that the whole list is valid for the final state. Raises CorruptState, StoreError.
+    """
+    next_slice, next_ino = (counter(view, key) for key in (keys.NEXT_SLICE, keys.NEXT_INO))
+    new_piece = partial(admin_pb2.SlicesInUsePiece, index=index, next_slice=next_slice, next_ino=next_ino)
+    piece = new_piece()
+    position = mirror.find(view) if copies else None
+    if position is not None:
+        piece.source_index, piece.source_ns = position.index, position.now_ns
+    selection = Chosen(view, position.store.only if position is not None and position.store is not None else ())
+    incomplete = moves.incomplete(view)
     ino = volume = items = 0
     for key, value in _owners(view) if owners is None else owners:
         items += 1
@@ -66,20 +70,20 @@ def pieces(
             if copies:
                 if keys.number_at(key) != ino:
                     ino = keys.number_at(key)
-                    volume = _volume(view, ino, wanted, away)
+                    volume = _volume(view, ino, selection, incomplete)
                 piece.sizes.append(size)
                 piece.volumes.append(volume)
         if items >= PIECE_ITEMS:
             piece.ino = keys.number_at(key)
             yield piece
-            piece, items = begin(), 0
+            piece, items = new_piece(), 0
     for _, value in view.scan(keys.SLICE_ALLOCATION):
         piece.allocated.extend(number for range_ in codec.decode_ranges(value) for number in range_)
     for key, _ in view.scan(keys.DELETE_QUEUE):
         piece.pending_deletions.append(keys.number_at(key))
         if len(piece.pending_deletions) >= PIECE_ITEMS:
             yield piece
-            piece = begin()
+            piece = new_piece()
     piece.end = True
     yield piece
 
@@ -88,34 +92,37 @@ def _owners(view: ReadTxn) -> Iterator[Pair]:
     return chain.from_iterable(view.scan(prefix) for prefix in OWNERS)
 
 
-def moving_on(store: LmdbStore, written: Path) -> Iterator[Pair]:
-    """All pairs of OWNERS in the state that `store` has at the end, and older and newer ones. It keeps no transaction for long,
-    which would let the file grow. So a slice may move to a key that the scan has passed; the spool `written` has that key."""
+def scan_with_renewals(store: LmdbStore, spool_path: Path) -> Iterator[Pair]:
+    """Yield all pairs under OWNERS in the final state of `store`, along with some from older and newer states.
+
+    The read transaction is renewed regularly, because a long one would make the file grow. A slice can therefore move to a key
+    that the scan has already passed. Such keys are read from the spool at `spool_path`.
+    """
     for count, pair in enumerate(_owners(Paged(store)), 1):
         yield pair
         if not count % _RENEW_KEYS:
             store.renew()
-    yield from spool.read(written)
+    yield from spool.read(spool_path)
 
 
-def _volume(view: ReadTxn, ino: int, wanted: Chosen, away: list[int]) -> int:
-    """The volume of a file; 0 if its data is not copied. `away`: the volumes that have only a part of their keys here."""
+def _volume(view: ReadTxn, ino: int, selection: Chosen, incomplete: list[int]) -> int:
+    """Return a file's volume, or 0 if its data is not copied. `incomplete` lists volumes that are only partly here."""
     value = view.get(keys.inode(ino))
-    inode = wanted.saved_inode(ino) if value is None else codec.decode_inode(ino, value)
-    if inode is None and not away:
-        raise CorruptState(f"inode {ino} has chunks and is not there")
-    return inode.volume if inode is not None and inode.volume not in away and wanted.has(inode) else 0
+    inode = selection.saved_inode(ino) if value is None else codec.decode_inode(ino, value)
+    if inode is None and not incomplete:
+        raise CorruptState(f"inode {ino} has chunks but does not exist")
+    return inode.volume if inode is not None and inode.volume not in incomplete and selection.has(inode) else 0
 
 
 def _require_no_quarantine(view: ReadTxn) -> None:
-    for volume, held in quarantine.all_quarantines(view):
-        raise CorruptState(quarantine.text(volume, held))
+    for volume, record in quarantine.all_quarantines(view):
+        raise CorruptState(quarantine.text(volume, record))
 
 
-def _output(how: str, store: LmdbStore) -> Iterator[bytes]:
+def _output(mode: str, store: LmdbStore) -> Iterator[bytes]:
     _require_no_quarantine(store)
-    copies = how == "copies"  # a mirror reports the index up to which it has all data, so it needs exactly one state
-    for piece in pieces(store, store.index, copies=copies, owners=None if copies else moving_on(store, Path(how))):
+    copies = mode == "copies"  # a mirror reports the index up to which it has all data, so it needs exactly one state
+    for piece in pieces(store, store.index, copies=copies, owners=None if copies else scan_with_renewals(store, Path(mode))):
         _require_no_quarantine(store)
         yield state_reader.framed(piece.SerializeToString())
 

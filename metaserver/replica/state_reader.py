@@ -1,4 +1,4 @@
-"""The frame of a process that reads the last checkpoint of a running node, and writes its result to stdout.
+"""Shared code for child processes that read the last checkpoint of a running node, and write their result to stdout.
 
 Exit status 0 means that the result is complete. Otherwise one line on stderr gives the class of the error, and its text.
 """
@@ -20,14 +20,18 @@ from keelfs.metaserver.store.disk_space import fills_disk
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 
-_NICER: Final = 10  # so that the server seldom waits for this process's time slice, and a busy node still finishes a dump
-_LOOK_S: Final = 0.5
+# High enough that the server seldom waits for this process, and low enough that a busy node still finishes a dump.
+_NICENESS: Final = 10
+_POLL_S: Final = 0.5
 _LENGTH_BYTES: Final = 4
 
 
 def main(state: Path, output: Callable[[LmdbStore], Iterator[bytes]]) -> int:
-    """Write each piece at once, because the server ends a process that is silent for long."""
-    os.nice(_NICER)
+    """Open the state read-only, write the pieces from `output` to stdout, and return the exit code.
+
+    Each piece is flushed immediately, because the server kills a process that is silent for too long.
+    """
+    os.nice(_NICENESS)
     try:
         with closing(LmdbStore.open(state, create=False, readonly=True, readahead=True)) as store, open(1, "wb") as out:
             threading.Thread(target=_exit_before_disk_fills, args=(store, store.data_path.stat().st_size), daemon=True).start()
@@ -43,7 +47,7 @@ def main(state: Path, output: Callable[[LmdbStore], Iterator[bytes]]) -> int:
 
 
 def framed(message: bytes) -> bytes:
-    """A message with its length before it."""
+    """Return the message with a length prefix."""
     return len(message).to_bytes(_LENGTH_BYTES) + message
 
 
@@ -54,14 +58,17 @@ def take_frames(buffer: bytearray) -> Iterator[bytes]:
         del buffer[:end]
 
 
-def _exit_before_disk_fills(store: LmdbStore, began_bytes: int) -> None:
-    """Exit if the file, which grows while a transaction is kept, fills the disk. The main thread may be blocked."""
+def _exit_before_disk_fills(store: LmdbStore, initial_bytes: int) -> None:
+    """Exit the process if the LMDB file, which grows while a read transaction is open, is about to fill the disk.
+
+    This runs in its own thread, because the main thread may be blocked.
+    """
     index = store.index
     while True:
         size = store.data_path.stat().st_size
         if index != store.index:
-            index, began_bytes = store.index, size
-        if fills_disk(store.data_path, size - began_bytes):
+            index, initial_bytes = store.index, size
+        if fills_disk(store.data_path, size - initial_bytes):
             os.write(2, b"StoreFull: the node's disk fills up while this reads the state; add space, or write less meanwhile\n")
             os._exit(ExitCode.FAILURE)
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)

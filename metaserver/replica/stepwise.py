@@ -1,7 +1,8 @@
 """Applies one entry, in several steps of the event loop if its operations turn out to be costly, and measures them.
 
-Nobody may see half an entry. So at the first pause its writes move from the store to a buffer, and the entry goes on there. The
-buffer reaches the store in the last step. The state and its digest do not depend on where a node has paused.
+Readers must never see a partly applied entry. So at the first pause, the entry's writes move from the store to a buffer, which
+also takes its later writes. The last step copies the buffer to the store. The state and its digest do not depend on where a
+node has paused.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ STEP_S: Final = 0.02
 
 
 class _Target:
-    """The WriteTxn of an entry: the store, and later the buffer. It has no methods, which would slow every access."""
+    """An entry's WriteTxn, which forwards first to the store and later to the buffer.
+
+    It holds the target's bound methods, because wrapper methods would slow down every access.
+    """
 
     __slots__ = ("delete", "get", "put", "scan")
 
@@ -32,22 +36,29 @@ class _Target:
 
 
 class Application:
-    """Applies one entry: call `advance` until True. `costs`: CPU seconds of the last step's costly operations, by position."""
+    """Applies one entry. Call `advance` until it returns True.
+
+    `costs` has the CPU seconds of the last step's costly operations, by their position in the entry.
+    """
 
     def __init__(self, store: LayeredStore, apply: Steps, entry: Entry, *, may_pause: bool) -> None:
         self.entry: Final = entry
         self.results: list[Result] = []
         self.costs: dict[int, float] = {}
-        self._store, self._apply, self._may_pause, self._target = store, apply, may_pause, _Target()
+        self._store = store
+        self._apply = apply
+        self._may_pause = may_pause
+        self._target = _Target()
         self._target.switch(store)
         self._buffer: RecordingBuffer | None = None
         self._steps: Iterator[Result | None] | None = None
 
     def advance(self) -> bool:
-        """One step. Returns whether the store has the whole entry. Raises what the core raises."""
+        """Run one step, and return whether the entry is now fully applied to the store. Exceptions of the core propagate."""
         last_s = self._began_s = perf_counter()
         cpu_s = self._began_cpu_s = WATCHDOG.cpu_s()
-        results, costs, spent_s, largest_s = self.results, self.costs, 0.0, 0.0
+        results, costs = self.results, self.costs
+        spent_s = largest_s = 0.0
         costs.clear()
         if self._steps is None:
             self._steps = iter(self._apply(self._target, self.entry))
@@ -57,7 +68,8 @@ class Application:
                     return False
                 continue
             results.append(result)
-            took_s = (now_s := perf_counter()) - last_s
+            now_s = perf_counter()
+            took_s = now_s - last_s
             last_s = now_s
             if took_s > ORDINARY_S:
                 before_s, cpu_s = cpu_s, WATCHDOG.cpu_s()
@@ -70,7 +82,10 @@ class Application:
         return True
 
     def _pauses(self, spent_s: float, largest_s: float) -> bool:
-        """Decide whether to pause, and if so buffer the writes. That takes time, so one costly operation is not enough."""
+        """Decide whether to pause, and if so move the writes to a buffer.
+
+        Moving them takes time too, so a single costly operation does not cause the first pause.
+        """
         if self._buffer is not None:
             return spent_s > STEP_S
         if spent_s - largest_s <= STEP_S or len(self.results) >= len(self.entry.items):
@@ -79,12 +94,12 @@ class Application:
         return True
 
     def _pauses_saving(self) -> bool:
-        """Whether to pause while keys are saved for snapshots."""
+        """Decide whether to pause while keys are being saved for snapshots, and if so record the cost and buffer the writes."""
         if (spent_s := WATCHDOG.cpu_s() - self._began_cpu_s) <= STEP_S:
             return False
         if len(self.results) < len(self.entry.items):
             self.costs[len(self.results)] = spent_s - sum(self.costs.values())
-        else:  # these are the accounts of all operations
+        else:  # all operations are done, and the keys being saved are their shared accounts
             self.add_rest()
         if self._buffer is None:
             self._move_to_buffer()
@@ -96,11 +111,16 @@ class Application:
         self._target.switch(self._buffer)
 
     def add_rest(self) -> None:
-        """Divide the rest of this step between all operations, if it was long: accounts, snapshots, changelog and observers."""
+        """If this step was long, divide its unattributed CPU time evenly among the operations.
+
+        That time was spent on accounts, snapshots, the changelog and observers.
+        """
         count, costs = len(self.entry.items), self.costs
         if count and perf_counter() - self._began_s > ORDINARY_S * count + STEP_S / 4:
             rest_s = (WATCHDOG.cpu_s() - self._began_cpu_s - sum(costs.values())) / count
             if count > 1:
-                rest_s = min(rest_s, STEP_S)  # enough for pacing; nobody may be refused for what another has caused
+                # The cap is high enough for pacing, and keeps a client from being refused for a cost that another client
+                # caused.
+                rest_s = min(rest_s, STEP_S)
             if rest_s > ORDINARY_S:
-                costs.update({at: costs.get(at, 0.0) + rest_s for at in range(count)})
+                costs.update({position: costs.get(position, 0.0) + rest_s for position in range(count)})

@@ -39,7 +39,8 @@ BATCH_BYTES: Final = 256 << 10
 _CHUNK_BYTES: Final = 512
 _RECORD_BYTES: Final = 128
 _ACL_FACTOR: Final = 16
-#: The digests of one chunk. Only small blocks and many large slices come to this; the rest is left out, to fit a frame.
+#: The limit on the digests of one chunk. Only a chunk with small blocks and many large slices reaches it. Further digests are
+#: omitted, so that the batch fits into a frame.
 _DIGESTS_BYTES_MAX: Final = 2 << 20
 
 _DIR: Final = 4
@@ -48,26 +49,26 @@ _INLINE_AT: Final = 1 + 20  # the highest bit of an extent's last field
 
 
 def header(txn: ReadTxn, volume: Volume, root: Inode, *, path: bytes, index: int, cluster_id: str, dump: str) -> Header:
-    """The dump's header, which describes its contents. Raises FsError when the volume is gone."""
-    made = Header(id=dump, volume=volume.name, settings_json=volume.settings_json, path=path, cluster_id=cluster_id)
-    made.index = index
-    made.nodes_max = reads.statfs(txn, volume.id).usage.inodes
+    """Return the header that describes the dump's contents. Raises FsError if the volume no longer exists."""
+    dump_header = Header(id=dump, volume=volume.name, settings_json=volume.settings_json, path=path, cluster_id=cluster_id)
+    dump_header.index = index
+    dump_header.nodes_max = reads.statfs(txn, volume.id).usage.inodes
     settings = json.loads(volume.settings_json or "{}")
     prefix, last = settings.get("prefix", volume.name), counter(txn, keys.NEXT_SLICE) - 1
-    made.origins.append(Origin(number=0, prefix=prefix, last=last, uuid=settings.get("uuid", "")))
-    for number, one in settings.get("origins", {}).items():
-        borrowed = not one["owned"]
-        made.origins.append(
-            Origin(number=int(number), prefix=one["prefix"], last=one["last"], borrowed=borrowed, uuid=one["uuid"])
+    dump_header.origins.append(Origin(number=0, prefix=prefix, last=last, uuid=settings.get("uuid", "")))
+    for number, origin in settings.get("origins", {}).items():
+        borrowed = not origin["owned"]
+        dump_header.origins.append(
+            Origin(number=int(number), prefix=origin["prefix"], last=origin["last"], borrowed=borrowed, uuid=origin["uuid"])
         )
-    return made
+    return dump_header
 
 
-def file_of(txn: ReadTxn, about: Header, root: Inode, permissions: Permissions | None = None) -> Iterator[bytes]:
-    """The whole dump, in pieces. `permissions` replace those of the root."""
+def file_of(txn: ReadTxn, dump_header: Header, root: Inode, permissions: Permissions | None = None) -> Iterator[bytes]:
+    """Yield the bytes of the whole dump file, frame by frame. If `permissions` are given, they replace those of the root."""
     writer = dump_frames.FrameWriter()
     walk = TreeWalk(txn, root)
-    yield writer.start() + writer.frame(dump_frames.HEADER, about.SerializeToString())
+    yield writer.start() + writer.frame(dump_frames.HEADER, dump_header.SerializeToString())
     for batch in walk.batches():
         if permissions is not None and walk.end.batches == 1:
             top = batch.nodes[0]
@@ -94,33 +95,36 @@ class _Step(NamedTuple):
     is_new: bool
 
 
-def _tour(
-    txn: ReadTxn, top: int, number: int, following: int, numbers: MutableMapping[int, int], without: int = 0
+def _walk_entries(
+    txn: ReadTxn, top: int, number: int, next_number: int, numbers: MutableMapping[int, int], excluded_ino: int = 0
 ) -> Iterator[_Step]:
-    """Every entry below the directory `top`, which has `number`. New inodes are numbered from `following`. `numbers`: files
-    with several names. `without`: a directory in `top` to leave out."""
-    trail = [_Directory(number, False, txn.scan(keys.listings(top)))]
-    while trail:
-        parent = trail[-1]
+    """Yield every entry below the directory `top`, depth-first.
+
+    `number` is the number of `top` in the dump, and new inodes are numbered from `next_number` on. `numbers` maps the files
+    with several names to their numbers, and is updated. The subdirectory `excluded_ino` is skipped.
+    """
+    stack = [_Directory(number, False, txn.scan(keys.listings(top)))]
+    while stack:
+        parent = stack[-1]
         for _, value in parent.entries:
             ino, kind, name = codec.decode_listing(value)
-            if ino == without:
+            if ino == excluded_ino:
                 continue
             inode = load_known(txn, ino)
             if kind != _DIR and inode.nlink > 1:
-                earlier = numbers.get(ino)
-                if earlier is not None:
-                    yield _Step(parent, name, inode, earlier, False)
+                earlier_number = numbers.get(ino)
+                if earlier_number is not None:
+                    yield _Step(parent, name, inode, earlier_number, False)
                     continue
-                numbers[ino] = following
-            yield _Step(parent, name, inode, following, True)
-            following += 1
+                numbers[ino] = next_number
+            yield _Step(parent, name, inode, next_number, True)
+            next_number += 1
             if kind == _DIR:
                 holds_removed = inode.flags & (TRASH | IMMUTABLE) == TRASH
-                trail.append(_Directory(following - 1, holds_removed, txn.scan(keys.listings(ino))))
+                stack.append(_Directory(next_number - 1, holds_removed, txn.scan(keys.listings(ino))))
                 break
         else:
-            trail.pop()
+            stack.pop()
 
 
 class TreeWalk:
@@ -130,7 +134,7 @@ class TreeWalk:
         self._txn = txn
         self._root = root
         self._numbers: dict[int, int] = {}  # inodes with several names -> their numbers
-        self._shares = next(iter(txn.scan(keys.SLICE_REFS)), None) is not None
+        self._has_shared_slices = next(iter(txn.scan(keys.SLICE_REFS)), None) is not None
         self._has_classes = slice_classes.has_any(txn)
         self._has_digests = next(iter(txn.scan(keys.DIGESTS)), None) is not None
         self._shared: set[int] = set()  # slices with several owners that were dumped already
@@ -139,22 +143,22 @@ class TreeWalk:
         self.end = End()
 
     def batches(self) -> Iterator[Batch]:
-        """The whole tree in messages of limited size."""
+        """Yield the whole tree as batches of limited size."""
         for nodes in self._node_lists():
             self.end.batches += 1
             yield Batch(nodes=nodes)
         if not self._root.parent:
             owners = self._owners()
-            while some := list(islice(owners, BATCH_NODES)):
+            while owner_batch := list(islice(owners, BATCH_NODES)):
                 self.end.batches += 1
-                yield Batch(owners=some)
+                yield Batch(owners=owner_batch)
 
     def _owners(self) -> Iterator[Owner]:
         """Yield the owners with limits of their own, then the default limits, then the owners that inherited those."""
         txn, volume = self._txn, self._root.volume
         for kind in (keys.USER, keys.GROUP):
             group = kind == keys.GROUP
-            for number, account in quotas.owners(txn, volume, kind):  # the new ones' come last
+            for number, account in quotas.owners(txn, volume, kind):  # the default limits come last
                 if account.limits is not None and not account.inherited:
                     yield Owner(number=number, group=group, limits=Limits(**account.limits._asdict()))
             for number, account in quotas.owners(txn, volume, kind):
@@ -174,27 +178,31 @@ class TreeWalk:
 
     def _nodes(self) -> Iterator[Node]:
         root = self._root
-        kept = None if root.parent else trash.of_volume(self._txn, root.volume)
-        if kept is not None and self._txn.get(keys.inode(kept.ino)) is None:
-            kept = None  # this is a snapshot, and the trash was switched on after it
-        if kept is not None:
-            self._origins = dict.fromkeys(trash.origins(self._txn, kept.ino), 0) | {root.ino: 1}
+        volume_trash = None if root.parent else trash.of_volume(self._txn, root.volume)
+        if volume_trash is not None and self._txn.get(keys.inode(volume_trash.ino)) is None:
+            volume_trash = None  # this is a snapshot, and the trash was switched on after it
+        if volume_trash is not None:
+            self._origins = dict.fromkeys(trash.origins(self._txn, volume_trash.ino), 0) | {root.ino: 1}
         yield from self._node(root, 0, b"")
-        yield from self._below(_tour(self._txn, root.ino, 0, self.end.nodes, self._numbers, 0 if kept is None else kept.ino))
-        if kept is None:
+        yield from self._nodes_of_steps(
+            _walk_entries(
+                self._txn, root.ino, 0, self.end.nodes, self._numbers, 0 if volume_trash is None else volume_trash.ino
+            )
+        )
+        if volume_trash is None:
             return
         number = self.end.nodes
-        for step in _tour(self._txn, kept.ino, number, number + 1, ChainMap({}, self._numbers)):
+        for step in _walk_entries(self._txn, volume_trash.ino, number, number + 1, ChainMap({}, self._numbers)):
             if step.inode.ino in self._origins:
                 self._origins[step.inode.ino] = 1 + step.number
         self.end.names += 1
-        for node in self._node(load_known(self._txn, kept.ino), 0, trash.NAME):
-            node.trash_days = kept.days
+        for node in self._node(load_known(self._txn, volume_trash.ino), 0, trash.NAME):
+            node.trash_days = volume_trash.days
             yield node
-        yield from self._below(_tour(self._txn, kept.ino, number, number + 1, self._numbers))
+        yield from self._nodes_of_steps(_walk_entries(self._txn, volume_trash.ino, number, number + 1, self._numbers))
 
-    def _below(self, tour: Iterator[_Step]) -> Iterator[Node]:
-        for parent, name, inode, number, is_new in tour:
+    def _nodes_of_steps(self, steps: Iterator[_Step]) -> Iterator[Node]:
+        for parent, name, inode, number, is_new in steps:
             self.end.names += 1
             if is_new:
                 if inode.ino in self._origins:
@@ -214,7 +222,7 @@ class TreeWalk:
             yield node
 
     def _node(self, inode: Inode, parent: int, name: bytes) -> Iterator[Node]:
-        """The records of a new inode: one, and more if it does not fit."""
+        """Yield the record of an inode that was not dumped yet, and continuation records if its chunks exceed a batch."""
         end, number = self.end, self.end.nodes
         end.nodes += 1
         (_, mode, uid, gid, _, size, _, _, rdev, allocated, _, atime, mtime, ctime, btime, _, _, xattrs, _, _, flags, _) = inode
@@ -262,36 +270,42 @@ class TreeWalk:
         for key, value in self._txn.scan(keys.xattrs(inode.ino)):
             node.xattrs.append(Xattr(name=key[9:], value=value))
             self._size += _RECORD_BYTES + len(key) + len(value)
-        lists = [acl_store.kept(self._txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
-        node.acl, node.default_acl = lists
-        self._size += sum([_RECORD_BYTES + _ACL_FACTOR * len(value) for value in lists if value])
+        acls = [acl_store.kept(self._txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
+        node.acl, node.default_acl = acls
+        self._size += sum([_RECORD_BYTES + _ACL_FACTOR * len(value) for value in acls if value])
 
     def _add_chunk(self, node: Node, index: int, value: bytes) -> None:
         chunk = Chunk(index=index, extents=value[1:])
         self._size += _CHUNK_BYTES + _RECORD_BYTES * extents.check(value)
         digests_bytes = 0
-        if self._shares or self._has_digests or self._has_classes or len(value) != _ONE_EXTENT or value[_INLINE_AT] & 0x80:
-            for held in extents.slices(value):
-                if self._shares and self._txn.get(keys.slice_refs(held.slice)) is not None:
-                    if held.slice in self._shared:
-                        chunk.shared_slices.append(held.slice)
+        if (
+            self._has_shared_slices
+            or self._has_digests
+            or self._has_classes
+            or len(value) != _ONE_EXTENT
+            or value[_INLINE_AT] & 0x80
+        ):
+            for slice_ in extents.slices(value):
+                if self._has_shared_slices and self._txn.get(keys.slice_refs(slice_.slice)) is not None:
+                    if slice_.slice in self._shared:
+                        chunk.shared_slices.append(slice_.slice)
                         continue
-                    self._shared.add(held.slice)
-                if self._has_classes and (stored := slice_classes.find(self._txn, held.slice)) and stored.name:
-                    chunk.classes.add(slice=held.slice, name=stored.name, since_ns=stored.since_ns)
-                    self._size += _RECORD_BYTES + len(stored.name)
-                if held.inline:
-                    data = self._txn.get(keys.inline(held.slice))
+                    self._shared.add(slice_.slice)
+                if self._has_classes and (slice_class := slice_classes.find(self._txn, slice_.slice)) and slice_class.name:
+                    chunk.classes.add(slice=slice_.slice, name=slice_class.name, since_ns=slice_class.since_ns)
+                    self._size += _RECORD_BYTES + len(slice_class.name)
+                if slice_.inline:
+                    data = self._txn.get(keys.inline(slice_.slice))
                     if data is None:
-                        raise CorruptState(f"inline slice {held.slice} has no bytes")
-                    node.inline.append(Inline(slice=held.slice, data=data))
+                        raise CorruptState(f"inline slice {slice_.slice} has no bytes")
+                    node.inline.append(Inline(slice=slice_.slice, data=data))
                     self._size += len(data)
                 elif (
                     self._has_digests
                     and digests_bytes < _DIGESTS_BYTES_MAX
-                    and (found := digests.of_slice(self._txn, held.slice))
+                    and (slice_digests := digests.of_slice(self._txn, slice_.slice))
                 ):
-                    chunk.digests.add(slice=held.slice, digests=found)
-                    digests_bytes += len(found)
+                    chunk.digests.add(slice=slice_.slice, digests=slice_digests)
+                    digests_bytes += len(slice_digests)
         self._size += digests_bytes
         node.chunks.append(chunk)

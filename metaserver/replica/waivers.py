@@ -24,7 +24,7 @@ _SIZE_MAX: Final = 32 * WAIVERS_MAX
 
 
 def load(directory: Path) -> frozenset[int]:
-    """The indexes of waived entries. Raises Refused when the file is damaged, and OSError."""
+    """Return the indexes of the waived entries. Raises Refused if the file is damaged, and OSError if it cannot be read."""
     if not directory.is_dir():
         return frozenset()
     data = atomic_file.load(RealDisk(), os.fspath(directory), FILE_NAME, _SIZE_MAX)

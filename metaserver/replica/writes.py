@@ -7,7 +7,8 @@ Rules
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
  - Entries are timestamped here (node_time.py).
  - The operations of a volume enter the log in the order of `submit`. Background operations of the service (`overtakes`) go
-   first in the next entry, without an estimate. With `can_wait`, they get an entry of their own only if none comes in a moment.
+   first in the next entry, and their work is not estimated. With `can_wait`, they wait briefly for another entry to join before
+   they get their own.
  - Results are returned by callbacks: at tens of thousands of operations a second, a task for each would cost more than the
    operation.
  - When space runs low, operations that consume it are refused with ENOSPC. Those that free space are accepted.
@@ -49,42 +50,43 @@ from keelfs.raft.answers import settle
 from keelfs.raft.api import Replicator
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError, Stopped
 
-#: Receives an operation's result, or the error because of which there is none. It may still take effect.
+#: Receives an operation's result, or the error that prevented a result. After an error, the operation may still take effect.
 Done = Callable[[Result | ReplicationError], None]
 
-#: For how long changes that mounts have made under leases are accepted when space is short: a lease, and some time.
+#: For this long after space has run short, write-back changes are still accepted: a lease period plus a margin.
 RECALLED_S: Final = 10.0
-#: After a change with more work than its lists show, each change of its volume is worth an estimate of its own for a while.
+#: If a change takes this much more work than its fields suggest, every change of its volume gets a full estimate for the next
+#: _COSTLY_S.
 _COSTLY_WORK: Final = 32
 _COSTLY_S: Final = 60.0
-_SHARED_LOOK_S: Final = 0.02
+_DAMAGE_CHECK_S: Final = 0.02
 _IS_DAMAGED: Final = attrgetter("damaged")
 
 
 class VolumeFrozen(ReplicationError):
     """The operation had no effect, because its volume is moving to another Raft group. Send it again, here or there."""
 
-    def __init__(self, why: str = machine.FROZEN.detail) -> None:
-        super().__init__(why)
+    def __init__(self, detail: str = machine.FROZEN.detail) -> None:
+        super().__init__(detail)
 
 
-class _Waiting(NamedTuple):
+class _QueuedOp(NamedTuple):
     item: Item
     request: bytes | None
     done: Done
     volume: int
 
 
-class _Damaged(NamedTuple):
-    """An applied entry with a refusal because of damage. Its results wait for `is_shared`, at most until `until_s`."""
+class _DamagedEntry(NamedTuple):
+    """An applied entry in which an operation found damage. Its results wait for `is_shared`, at most until `until_s`."""
 
     index_applied: int
     until_s: float
-    batch: list[_Waiting]
+    batch: list[_QueuedOp]
     results: Sequence[Result]
 
 
-def _size(waiting: _Waiting) -> int:
+def _size(waiting: _QueuedOp) -> int:
     """The approximate number of bytes that the operation adds to an entry."""
     request, op = waiting.request, waiting.item.op
     if request is not None:
@@ -96,34 +98,39 @@ def _size(waiting: _Waiting) -> int:
     return len(op.encoded) if type(op) is ops.LoadNodes else 64
 
 
-def _by_volume(batch: list[_Waiting], is_late: Callable[[int], bool]) -> list[tuple[int, list[_Waiting]]]:
-    """Group operations by volume, keeping their order. A step that may freeze a volume gets an entry of its own, because the
-    state machine and the observers look once for each entry whether the volume is frozen. If a session has a late change
-    in an entry, or has lost its leases, no other session's change follows in that entry (core/data/late_writes.py)."""
-    done: list[tuple[int, list[_Waiting]]] = []
-    parts: dict[int, list[_Waiting]] = {}
+def _by_volume(batch: list[_QueuedOp], is_late: Callable[[int], bool]) -> list[tuple[int, list[_QueuedOp]]]:
+    """Split a batch into entries of one volume each, keeping the order within a volume. Returns (volume, operations) pairs.
+
+    A step that may freeze a volume gets an entry of its own, because the state machine and the observers check only once per
+    entry whether the volume is frozen. If a session has a late change in an entry, or has lost its leases, no other session's
+    change follows in that entry (core/data/late_writes.py).
+    """
+    entries: list[tuple[int, list[_QueuedOp]]] = []
+    parts: dict[int, list[_QueuedOp]] = {}
     with_late: set[int] = set()  # the volumes whose part has a late change
     for waiting in batch:
         item, volume = waiting.item, waiting.volume
         if type(item.op) is ops.LeaveVolume:
-            done += [*parts.items(), (volume, [waiting])]
+            entries += [*parts.items(), (volume, [waiting])]
             parts, with_late = {}, set()
         else:
-            last = parts[volume][-1].item.session if volume in parts else 0
-            if last and last != item.session and (volume in with_late or is_late(last)):
-                done.append((volume, parts.pop(volume)))
+            last_session = parts[volume][-1].item.session if volume in parts else 0
+            if last_session and last_session != item.session and (volume in with_late or is_late(last_session)):
+                # All changes of an entry get the same version. If another session's write shared it, the conflict check would
+                # mistake that write for the late session's own (invariant L4).
+                entries.append((volume, parts.pop(volume)))
                 with_late.discard(volume)
             parts.setdefault(volume, []).append(waiting)
             if item.is_late:
                 with_late.add(volume)
-    return [*done, *parts.items()]
+    return [*entries, *parts.items()]
 
 
 def _ignore(_: Result | ReplicationError) -> None:
-    """Ignore the result of an operation whose owner was already told that the outcome is unknown."""
+    """Discard the result of an operation whose caller was already notified that the outcome is unknown."""
 
 
-class _Several(list[Done]):
+class _CallbackList(list[Done]):
     """The callbacks of all copies of one operation."""
 
     def __call__(self, outcome: Result | ReplicationError) -> None:
@@ -131,14 +138,14 @@ class _Several(list[Done]):
             done(outcome)
 
 
-def _join(batches: Iterable[MutableSequence[_Waiting]], session: int, seq: int, done: Done) -> bool:
-    """Have `done` called with the outcome of this operation. False if it is in none of the batches."""
+def _join(batches: Iterable[MutableSequence[_QueuedOp]], session: int, seq: int, done: Done) -> bool:
+    """Add `done` to the callbacks of the operation with this session and seq. Returns False if no batch contains it."""
     for batch in batches if session and seq else ():
-        for at, one in enumerate(batch):
-            if one.item.seq == seq and one.item.session == session:
-                several = one.done if isinstance(one.done, _Several) else _Several([one.done])
-                several.append(done)
-                batch[at] = one._replace(done=several)
+        for position, queued in enumerate(batch):
+            if queued.item.seq == seq and queued.item.session == session:
+                callbacks = queued.done if isinstance(queued.done, _CallbackList) else _CallbackList([queued.done])
+                callbacks.append(done)
+                batch[position] = queued._replace(done=callbacks)
                 return True
     return False
 
@@ -153,10 +160,10 @@ class WriteLimits(NamedTuple):
 
 
 class WriteConditions:
-    """What a leader knows beyond the state. These are the answers of a tool that has the log to itself."""
+    """The facts outside the state that Writes needs from a leader. The defaults suit a tool that is the log's only user."""
 
     def refusal(self, item: Item, volume: int) -> str:
-        """Why the operation gets EROFS; empty if it does not."""
+        """Return the reason for refusing the operation with EROFS, or an empty string if it is allowed."""
         return ""
 
     def is_late(self, session: int) -> bool:
@@ -169,7 +176,7 @@ class WriteConditions:
 
 
 _LIMITS: Final = WriteLimits()
-_ALONE: Final = WriteConditions()
+_DEFAULT_CONDITIONS: Final = WriteConditions()
 
 
 class Writes:
@@ -184,12 +191,15 @@ class Writes:
         wall_ns: Callable[[], int] = lambda: 0,
         clock: Callable[[], float] = time.monotonic,
         limits: WriteLimits = _LIMITS,
-        conditions: WriteConditions = _ALONE,
+        conditions: WriteConditions = _DEFAULT_CONDITIONS,
         restart: Restart | None = None,
         on_fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
-        """`txn`: the state. `clock_ns`: the steady time. `wall_ns`: the time of day. `clock`: monotonic seconds.
-        `on_fatal`: called with a bug in this module, after which nothing more is logged."""
+        """Create an empty queue for the state `txn`.
+
+        `clock_ns` returns the steady time, `wall_ns` the time of day, and `clock` monotonic seconds. `on_fatal` is called with
+        any unexpected exception, after which nothing more is logged.
+        """
         self._replicator = replicator
         self._txn = txn
         self._clock_ns = clock_ns
@@ -199,21 +209,21 @@ class Writes:
         self._conditions = conditions
         self._restart = restart or Restart()
         self._on_fatal = on_fatal
-        self._work: dict[int, Work] = {}  # of each batch in progress, by the number of its last entry
+        self._work: dict[int, Work] = {}  # the work of each batch in progress, by the number of its last entry
         self._costly_until_s: dict[int, float] = {}  # by volume
-        self._last_volume = -1  # of the newest entry; -1: not known
+        self._last_volume = -1  # the volume of the newest entry, or -1 if unknown
         self._switched = -1  # the number of the first entry after the last change of volume
-        self._queue: deque[_Waiting] = deque()
-        self._deferred: list[_Waiting] = []  # background operations
+        self._queue: deque[_QueuedOp] = deque()
+        self._deferred: list[_QueuedOp] = []  # background operations
         self._deferral = Alarm(self._schedule)
-        self._in_progress: dict[int, list[_Waiting]] = {}  # submitted entries, by a number of their own, oldest first
+        self._in_progress: dict[int, list[_QueuedOp]] = {}  # submitted entries by a local serial number, oldest first
         self._numbers = itertools.count()
         self._progress_s = 0.0  # when the last entry was answered, or the oldest in progress submitted
-        self._damaged: list[_Damaged] = []
-        self._damage_check = Alarm(self._return_shared)
+        self._damaged: list[_DamagedEntry] = []
+        self._damage_check = Alarm(self._release_damaged_results)
         self._scheduled = False
-        self._draining = 0  # calls of `drain`
-        self._answered = asyncio.Event()  # never stays set
+        self._draining = 0  # the number of running `drain` calls
+        self._answered = asyncio.Event()  # set and cleared at once, to wake the current waiters
         self._short_since_s = 0.0
         self.space_short: str | None = None  # why operations that consume space are refused; None if they are not
         self.may_save = True  # False: snapshots have used their part of the reserve (background/snapshot_space.py)
@@ -225,7 +235,7 @@ class Writes:
     @property
     def queued(self) -> int:
         """How many submitted operations have no result yet."""
-        in_entries = sum(map(len, self._in_progress.values())) + sum(len(one.batch) for one in self._damaged)
+        in_entries = sum(map(len, self._in_progress.values())) + sum(len(entry.batch) for entry in self._damaged)
         return len(self._queue) + len(self._deferred) + in_entries
 
     @property
@@ -244,15 +254,17 @@ class Writes:
         return self._clock() - self._progress_s if self._in_progress else 0.0
 
     def set_space_short(self, reason: str | None) -> None:
-        """Refuse operations that consume space with ENOSPC for `reason`; None: accept them again."""
+        """Start refusing operations that consume space, with ENOSPC and `reason`. If `reason` is None, accept them again."""
         if self.space_short is None:
             self._short_since_s = self._clock()
         self.space_short = reason
 
-    def _lack_of_space(self, item: Item, volume: int, reason: str) -> Result | None:
-        """The refusal of an operation while space is short; None if it is accepted."""
+    def _space_refusal(self, item: Item, volume: int, reason: str) -> Result | None:
+        """Return the refusal of an operation while space is short, or None if the operation is accepted."""
         if item.at_ns and self._clock() - self._short_since_s < RECALLED_S:
-            return None  # a mount has answered for it, and its leases are being recalled
+            # A leaseholder has already reported this change as successful. Its leases are being recalled, and refusing its
+            # journal would make it set the files aside.
+            return None
         if machine.OPS[type(item.op)].needs_space:
             return Result(errno.ENOSPC, reason)
         if not self.may_save and self._may_grow_snapshots(item.op, volume):
@@ -269,7 +281,7 @@ class Writes:
     # --- accepting operations ---
 
     def work_of(self, item: Item, volume: int) -> float:
-        """The work of a change, as far as it is worth finding out."""
+        """Estimate the work of a change. The estimate reads the state only if the volume has recently had a costly change."""
         if volume not in self._costly_until_s or self._clock() > self._costly_until_s[volume]:
             return listed(item.op)
         work = Work(self._txn)
@@ -289,26 +301,32 @@ class Writes:
             advice = "upgrade all nodes, then run `keelfs cluster finalize`"
             done(Result(errno.ENOSYS, f"this operation needs a state of format {operation.since}; {advice}"))
             return
-        refusal = None if self.space_short is None else self._lack_of_space(item, volume, self.space_short)
-        if refusal is None and (why := self._conditions.refusal(item, volume)):
-            refusal = Result(errno.EROFS, why)
-        if refusal is not None and not self.is_again(item.session, item.seq):
+        refusal = None if self.space_short is None else self._space_refusal(item, volume, self.space_short)
+        if refusal is None and (reason := self._conditions.refusal(item, volume)):
+            refusal = Result(errno.EROFS, reason)
+        # A resent operation may have taken effect already. Refusing it would report a failure for a change that succeeded.
+        if refusal is not None and not self.is_duplicate(item.session, item.seq):
             done(refusal)
             return
         if type(item.op) is ops.AllocateIds and item.op.kind == ops.SLICE_IDS:
-            self._restart.skip(lambda skip, answered: self.submit(skip, None, answered, volume))
-        (self._deferred if overtakes else self._queue).append(_Waiting(item, request, done, volume))
+            # This server may have started from an old copy of its disk. Unless it skips ahead first, it could allocate slice
+            # numbers that objects in the store already use.
+            self._restart.skip(lambda skip, on_result: self.submit(skip, None, on_result, volume))
+        (self._deferred if overtakes else self._queue).append(_QueuedOp(item, request, done, volume))
         self._schedule()
 
     async def call(self, op: ops.Op, *, overtakes: bool = False, can_wait: bool = False, by: str = "") -> Result:
-        """Execute one of the service's own operations. With `can_wait`, it waits a moment for an entry to join. `by`: the
-        identity that asked for it. Raises ReplicationError when it was not logged or its outcome is unknown."""
+        """Log and apply one of the service's own operations, and return its result.
+
+        With `can_wait`, the operation waits briefly for an entry to join. `by` is the identity that requested it. Raises
+        ReplicationError if it was not logged or its outcome is unknown.
+        """
         try:
             volume = machine.volume_of(self._txn, op)
         except CorruptState as damage:  # an entry without a volume would stop every node
             return Result(errno.EIO, f"the operation needs damaged metadata: {damage}")
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        waiting = _Waiting(Item(0, 0, 0, op, 0, by), None, partial(settle, future), volume)
+        waiting = _QueuedOp(Item(0, 0, 0, op, 0, by), None, partial(settle, future), volume)
         if can_wait and not self._stopping and not self._queue:
             self._deferral.set(self._limits.defer_s)
             self._deferred.append(waiting)
@@ -342,20 +360,21 @@ class Writes:
             self._draining -= 1
             self._schedule()
 
-    def is_again(self, session: int, seq: int) -> bool:
+    def is_duplicate(self, session: int, seq: int) -> bool:
         """Whether the operation was sent before and has taken effect or still may. The state machine must then answer it with
         its first result."""
         if not session:
             return False
         return machine.find_result(self._txn, session, seq) is not None or any(
-            one.item.seq == seq and one.item.session == session for one in chain(*self._in_progress.values(), self._queue)
+            queued.item.seq == seq and queued.item.session == session
+            for queued in chain(*self._in_progress.values(), self._queue)
         )
 
     def join(self, session: int, seq: int, done: Done) -> bool:
-        """Have `done` called with the outcome of an operation that was submitted. False if it is not waiting for one."""
+        """Add `done` to the callbacks of a submitted operation. Returns False if that operation is not waiting for a result."""
         return _join([*self._in_progress.values(), self._queue], session, seq, done)
 
-    # --- the end ---
+    # --- shutdown ---
 
     async def stop(self) -> None:
         """Accept no new operations, and return when all accepted ones have been answered."""
@@ -373,21 +392,23 @@ class Writes:
 
     def give_up(self, error: ReplicationError) -> None:
         """Fail all waiting operations, because their outcome is not known. Entries in progress may still be applied."""
-        damaged = [waiting for one in self._damaged for waiting in one.batch]
+        damaged = [queued for entry in self._damaged for queued in entry.batch]
         waiting = [*damaged, *chain.from_iterable(self._in_progress.values()), *self._deferred, *self._queue]
+        # The entries stay in the table, so that `is_duplicate` and `join` still find their operations. Their callbacks are
+        # replaced, or a late result would call them a second time.
         for number, batch in self._in_progress.items():
-            self._in_progress[number] = [one._replace(done=_ignore) for one in batch]
+            self._in_progress[number] = [queued._replace(done=_ignore) for queued in batch]
         self._damaged.clear()
         self._damage_check.cancel()
         self._deferred.clear()
         self._deferral.cancel()
         self._queue.clear()
         self._progress_s = self._clock()
-        for one in waiting:
-            one.done(error)
+        for queued in waiting:
+            queued.done(error)
         self._wake_waiters()
 
-    def _break(self, error: Exception) -> None:
+    def _fail_fatally(self, error: Exception) -> None:
         """Fail everything and stop the server after a bug: no later result could be trusted."""
         self._stopping = True
         self.give_up(Stopped(f"the server failed: {error!r}"))
@@ -411,7 +432,7 @@ class Writes:
     def _submit_entries(self) -> None:
         """Submit the next operations, one entry for each volume, and have them synced together."""
         self._scheduled = False
-        if not (self._queue or self._deferred):  # as after most flushes of a replicator that syncs in its thread
+        if not (self._queue or self._deferred):  # usual after a flush, if the replicator syncs in its own thread
             return
         if self._ended or self._draining or self._replicator.busy or len(self._in_progress) >= self._limits.entries_in_progress:
             return
@@ -429,40 +450,47 @@ class Writes:
         try:
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
-            # A long estimate ends the step, because a lone voter applies at once. The sync then starts in the next one.
+            # A single voter applies an entry as soon as it is flushed. After a long estimate, that would block the event loop
+            # for too long, so the sync starts in the loop's next iteration instead.
             if work is None or work.units < WORK_MAX:
                 self._replicator.flush()
         except Exception as error:
-            self._break(error)
+            self._fail_fatally(error)
 
-    def _gather(self) -> tuple[list[_Waiting], Work | None]:
-        """Take the next operations: as many as fit, and at least one if no entry is in progress. Items and bytes are limited
-        for each entry, and work together with the entries in progress. A lone operation needs no estimate until another
-        follows it."""
+    def _gather(self) -> tuple[list[_QueuedOp], Work | None]:
+        """Dequeue the next batch of operations, and return it with its estimated work.
+
+        The batch has as many operations as fit, and at least one if no entry is in progress. The limits on items and bytes
+        apply to each entry, while the limit on work includes the entries in progress. The work of a single operation is None:
+        it is estimated only if another operation follows.
+        """
         queue, limits = self._queue, self._limits
-        taken, self._deferred = self._deferred, []
-        if len(queue) == 1 and not (taken or self._in_progress):
+        next_batch, self._deferred = self._deferred, []
+        if len(queue) == 1 and not (next_batch or self._in_progress):
             return [queue.popleft()], None
-        if len(self._in_progress) == 1 and not self._work:  # a lone operation is in progress
+        if len(self._in_progress) == 1 and not self._work:  # the single operation in progress has no estimate yet
             [(number, batch)] = self._in_progress.items()
             self._work[number] = Work(self._txn)
             self._work[number].add(batch[0].item)
         work = Work(self._txn, self._work.values())
-        size, items_max = 0, len(taken) + limits.entry_items * (1 - self.reserved)
+        size = 0
+        items_max = len(next_batch) + limits.entry_items * (1 - self.reserved)
         work_max = WORK_MAX * (1 - self.reserved) - sum([earlier.units for earlier in self._work.values()])
-        while queue and len(taken) < min(items_max, limits.entry_items) and work.units < work_max:
+        while queue and len(next_batch) < min(items_max, limits.entry_items) and work.units < work_max:
             size += _size(queue[0])
-            if size > limits.entry_bytes and taken:
+            if size > limits.entry_bytes and next_batch:
                 break
-            taken.append(waiting := queue.popleft())
+            next_batch.append(waiting := queue.popleft())
             if work.add(waiting.item) > _COSTLY_WORK:
                 self._costly_until_s[waiting.volume] = self._clock() + _COSTLY_S
-        return taken, work
+        return next_batch, work
 
-    def _submit_entry(self, number: int, volume: int, batch: list[_Waiting]) -> None:
+    def _submit_entry(self, number: int, volume: int, batch: list[_QueuedOp]) -> None:
         if volume != self._last_volume:
             self._last_volume, self._switched = volume, number
-        switched = self._switched in self._in_progress  # as long as the entry that switched may still be refused
+        # The log may still refuse the entry that switched to this volume. Until that entry is answered, its successors carry
+        # the flag too, or the log could change volumes without a flagged entry.
+        switched = self._switched in self._in_progress
         now_ns, wall_ns = self._clock_ns(), self._wall_ns()
         payload = log_format.encode_payload(now_ns, batch, volume, switched, wall_ns)
         hint = Proposal(now_ns, tuple(map(attrgetter("item"), batch)), volume, switched, wall_ns)
@@ -475,7 +503,7 @@ class Writes:
         batch = self._in_progress.pop(number, None)
         self._work.pop(number, None)
         if batch is None:
-            return  # this node no longer leads; the callers were told
+            return  # this node no longer leads, and the callers already have an error
         self._progress_s = self._clock()
         if isinstance(outcome, ReplicationError):
             self._last_volume = -1  # this entry may not be in the log, and it may be the one that switched to its volume
@@ -488,22 +516,24 @@ class Writes:
             else:
                 self._return_results(batch, outcome)
         except Exception as error:
-            self._break(error)
+            self._fail_fatally(error)
             return
         if self._queue or self._deferred:
             self._schedule()
         self._wake_waiters()
 
-    def _return_results(self, batch: list[_Waiting], results: Sequence[Result]) -> None:
+    def _return_results(self, batch: list[_QueuedOp], results: Sequence[Result]) -> None:
         if any(map(_IS_DAMAGED, results)):
+            # If only this node is damaged, the operation has succeeded on the others, and the refusal would be false. So the
+            # results wait until a majority is known to have the same state.
             index = self._replicator.status().index_applied
-            self._damaged.append(_Damaged(index, self._clock() + self._limits.shared_s, batch, results))
-            self._return_shared()
+            self._damaged.append(_DamagedEntry(index, self._clock() + self._limits.shared_s, batch, results))
+            self._release_damaged_results()
             return
         for waiting, result in zip(batch, results, strict=True):
             waiting.done(VolumeFrozen() if result is machine.FROZEN else result)
 
-    def _return_shared(self) -> None:
+    def _release_damaged_results(self) -> None:
         """Return the results of damaged entries once a majority is known to have the same state, or after the time-out."""
         while self._damaged and (
             self._conditions.is_shared(self._damaged[0].index_applied) or self._clock() >= self._damaged[0].until_s
@@ -513,14 +543,14 @@ class Writes:
                 waiting.done(result)
             self._wake_waiters()
         if self._damaged:
-            self._damage_check.set(_SHARED_LOOK_S)
+            self._damage_check.set(_DAMAGE_CHECK_S)
 
-    def _refuse(self, batch: list[_Waiting], refused: Refused) -> None:
-        """Answer the operations of an entry that the log refused. One that had been sent before gets its first result."""
+    def _refuse(self, batch: list[_QueuedOp], refused: Refused) -> None:
+        """Answer the operations of an entry that the log refused. A resent operation gets the result of its first copy."""
         for waiting in batch:
             item = waiting.item
-            kept = machine.find_result(self._txn, item.session, item.seq) if item.session and item.seq else None
-            if kept is not None:
-                waiting.done(kept)
+            first_result = machine.find_result(self._txn, item.session, item.seq) if item.session and item.seq else None
+            if first_result is not None:
+                waiting.done(first_result)
             elif not _join(self._in_progress.values(), item.session, item.seq, waiting.done):
                 waiting.done(Result(errno=refused.errno, detail=refused.reason))

@@ -1,4 +1,4 @@
-"""Runs one scan, and writes each ScanPiece after its length.
+"""Runs one scan, and writes each ScanPiece with a length prefix.
 
 python -m keelfs.metaserver.scans STATE_DIRECTORY ORDER_HEX
 """

@@ -33,14 +33,15 @@ from keelfs.objects import block
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import scan_pb2
 
-#: A slice waits in memory for its last owner. With more shared owners than this, several passes each take a part of the slices.
+#: A slice stays in memory until its last owner is seen. If the shared slices have more owners than this, they are divided among
+#: several passes.
 PASS_OWNERS: Final = 1_000_000
 _STEP_KEYS: Final = 50_000
 _PARTS: Final = tuple(BucketPart)
 
 
 class _Use(NamedTuple):
-    """A file's extent in a slice. `rank`: the index of its part."""
+    """The range of a slice that one extent of a file uses. `rank` is the index of its BucketPart in _PARTS."""
 
     rank: int
     ino: int
@@ -58,7 +59,7 @@ class _Slice:
 
 
 class BucketSurvey:
-    """Run `steps`, and then read `cells`. Raises CorruptState."""
+    """Breaks down the stored bytes of one volume. Exhaust `steps`, and then read `cells`. Raises CorruptState."""
 
     def __init__(self, txn: ReadTxn, volume: Volume, by: int) -> None:
         self._txn = txn
@@ -74,17 +75,21 @@ class BucketSurvey:
         self._costs: defaultdict[tuple[bytes, str, str], float] = defaultdict(float)
 
     def steps(self) -> Iterator[None]:
-        """Read the chunks of the whole Raft group and its delete queue. Yields now and then."""
+        """Read the chunks of the whole Raft group and its delete queue. Yields periodically."""
         txn = self._txn
         passes = 1 + sum(codec.decode_counter(value) for _, value in txn.scan(keys.SLICE_REFS)) // PASS_OWNERS
-        for turn in range(passes):
+        for pass_number in range(passes):
             previous = b""
             for count, (key, value) in enumerate(chain(txn.scan(keys.CHUNK), txn.scan(keys.VERSION)), 1):
                 if (chunk := history.chunk_of(key, value)) is not None:
-                    # The hash of a tuple mixes the numbers, which may all be multiples of one.
-                    own = [one for one in extents.decode(chunk) if one.slice != ZEROS and hash((one.slice,)) % passes == turn]
-                    if own and (holder := self._holder(key, previous)) is not None:
-                        self._add_chunk(*holder, own)
+                    # Hashing a tuple spreads the slices over the passes, even if their numbers have a common divisor.
+                    chunk_extents = [
+                        extent
+                        for extent in extents.decode(chunk)
+                        if extent.slice != ZEROS and hash((extent.slice,)) % passes == pass_number
+                    ]
+                    if chunk_extents and (holder := self._holder(key, previous)) is not None:
+                        self._add_chunk(*holder, chunk_extents)
                 previous = key
                 if not count % _STEP_KEYS:
                     yield
@@ -100,7 +105,7 @@ class BucketSurvey:
             yield scan_pb2.UsageCell(name=key[0], part=key[1], storage_class=key[2], bytes=size, cost=self._costs[key])
 
     def notes(self) -> Iterator[str]:
-        """What the metadata cannot tell."""
+        """Yield notes for the user about sizes that the metadata does not show."""
         yield "not counted: uploads that are not committed, and garbage; `keelfs gc` measures both"
         if backups.archive_id(self._txn):
             yield "not counted: the cluster's backups of the metadata, below _backups/ in their store"
@@ -112,18 +117,22 @@ class BucketSurvey:
             yield "some of these objects may still be in the volume's previous store"
 
     def _holder(self, key: bytes, previous: bytes) -> tuple[Inode, BucketPart] | None:
-        """The file of a live or saved chunk, and what keeps the chunk. None in another volume. `previous`: the key before."""
+        """Return the file of a live or saved chunk, and the BucketPart in which the chunk counts.
+
+        Returns None for a chunk of another volume. `previous` is the preceding key of the scan.
+        """
         txn, ino, volume = self._txn, keys.number_at(key), self._volume.id
         if key.startswith(keys.CHUNK):
             if (inode := find(txn, ino)) is None or inode.volume != volume:
                 return None
             parts = map(self._part_below, ancestors.parents_of(txn, inode) if inode.nlink else ())
             return inode, min(parts, key=_PARTS.index, default=BucketPart.DELETING)
-        if (known := history.find(txn, ino)) is None or known.volume != volume:
+        if (file_history := history.find(txn, ino)) is None or file_history.volume != volume:
             return None
         # A version serves the snapshots after the key's previous version, up to its own.
-        first, last = keys.of_version(previous)[1] + 1 if previous[:-8] == key[:-8] else 0, keys.of_version(key)[1]
-        spans = [span._replace(first=max(span.first, first), last=min(span.last, last)) for span in known.spans]
+        first = keys.of_version(previous)[1] + 1 if previous[:-8] == key[:-8] else 0
+        last = keys.of_version(key)[1]
+        spans = [span._replace(first=max(span.first, first), last=min(span.last, last)) for span in file_history.spans]
         scopes = {catalog.known(txn, volume, n).scope for span in spans if (n := history.newest_in(txn, volume, span))}
         saved = history.version_for(txn, keys.inode(ino), last)
         inode = codec.decode_inode(ino, saved[1].value) if saved and saved[1].value else find(txn, ino)
@@ -134,43 +143,52 @@ class BucketSurvey:
         return inode, BucketPart.BACKUPS if Scope.BACKUP in scopes else BucketPart.DELETING
 
     def _find_part_below(self, parent: int) -> BucketPart:
-        above = [number for number, _ in quotas.above(self._txn, parent)]
-        if directory.is_removed(self._txn, self._volume.id, above, trashed=False):
+        ancestor_inos = [number for number, _ in quotas.above(self._txn, parent)]
+        if directory.is_removed(self._txn, self._volume.id, ancestor_inos, trashed=False):
             return BucketPart.DELETING
-        return BucketPart.TRASH if directory.is_removed(self._txn, self._volume.id, above) else BucketPart.LIVE
+        return BucketPart.TRASH if directory.is_removed(self._txn, self._volume.id, ancestor_inos) else BucketPart.LIVE
 
-    def _add_chunk(self, inode: Inode, part: BucketPart, own: list[Extent]) -> None:
+    def _add_chunk(self, inode: Inode, part: BucketPart, chunk_extents: list[Extent]) -> None:
         name = b"%d" % (inode.uid if self._by == scan_pb2.GROUPING_USER else inode.gid) if self._by and inode.ino else b""
-        for one in own:
-            if one.slice not in self._waiting:
-                self._waiting[one.slice] = _Slice(one.size, one.inline, 1 + slices.further_owners(self._txn, one.slice))
-            self._waiting[one.slice].uses.append(_Use(_PARTS.index(part), inode.ino, one.off, one.off + one.length, name))
-        for number in {one.slice for one in own}:
+        for extent in chunk_extents:
+            if extent.slice not in self._waiting:
+                self._waiting[extent.slice] = _Slice(
+                    extent.size, extent.inline, 1 + slices.further_owners(self._txn, extent.slice)
+                )
+            self._waiting[extent.slice].uses.append(
+                _Use(_PARTS.index(part), inode.ino, extent.off, extent.off + extent.length, name)
+            )
+        for number in {extent.slice for extent in chunk_extents}:
             self._waiting[number].owners_left -= 1
             if not self._waiting[number].owners_left:
                 self._count(number, self._waiting.pop(number))
 
-    def _count(self, number: int, one: _Slice) -> None:
-        uses = sorted(one.uses)
-        first = uses[0].name  # pays for what no extent covers
-        if one.inline or not self._names.place(number)[0].owned:
-            self._bytes[first, BucketPart.INLINE if one.inline else BucketPart.BORROWED, ""] += one.size
+    def _count(self, number: int, slice_: _Slice) -> None:
+        uses = sorted(slice_.uses)
+        first_owner = uses[0].name  # is charged for the bytes that no extent covers
+        if slice_.inline or not self._names.place(number)[0].owned:
+            self._bytes[first_owner, BucketPart.INLINE if slice_.inline else BucketPart.BORROWED, ""] += slice_.size
             return
-        storage_class, objects = self._classes.named(slice_classes.class_of(self._txn, number)), self._objects(number, one.size)
+        storage_class = self._classes.named(slice_classes.class_of(self._txn, number))
+        objects = self._objects(number, slice_.size)
         price = sum(map(storage_class.monthly_cost, objects)) / sum(objects)
         edges: list[int] = []
         shares = [(use.name, _PARTS[use.rank], _cover(edges, use.start, use.end)) for use in uses]
-        shares += (first, BucketPart.DEAD, _cover(edges, 0, one.size)), (first, BucketPart.TRAILERS, sum(objects) - one.size)
+        shares += (
+            (first_owner, BucketPart.DEAD, _cover(edges, 0, slice_.size)),
+            (first_owner, BucketPart.TRAILERS, sum(objects) - slice_.size),
+        )
         for name, part, size in shares:
             self._bytes[name, part, storage_class.name] += size
             self._costs[name, part, storage_class.name] += size * price
 
     def _objects(self, number: int, size: int) -> list[int]:
         """The lengths of a slice's objects, without compression."""
-        (origin, number), settings = self._names.place(number), self._settings
+        origin, number = self._names.place(number)
+        settings = self._settings
         is_encrypted = settings.encryption is not None and settings.encryption.key_of(origin.uuid or settings.uuid, number)
         length = block.object_bytes_max if is_encrypted else block.object_bytes
-        return [length(min(settings.block_bytes, size - at)) for at in range(0, size, settings.block_bytes)]
+        return [length(min(settings.block_bytes, size - offset)) for offset in range(0, size, settings.block_bytes)]
 
 
 def _cover(edges: list[int], start: int, end: int) -> int:
@@ -178,4 +196,4 @@ def _cover(edges: list[int], start: int, end: int) -> int:
     low, high = bisect_left(edges, start), bisect_right(edges, end)
     points = [start, *edges[low:high], end]
     edges[low:high] = ([] if low % 2 else [start]) + ([] if high % 2 else [end])
-    return sum(points[at + 1] - points[at] for at in range(low % 2, len(points) - 1, 2))
+    return sum(points[i + 1] - points[i] for i in range(low % 2, len(points) - 1, 2))

@@ -41,15 +41,15 @@ _GIB: Final = 1 << 30
 
 def selection_of(conditions: scan_pb2.Conditions) -> FileSelection:
     """Decode a selection. Raises FsError."""
-    given: dict[str, Any] = {field.name: value for field, value in conditions.ListFields()}
-    return FileSelection(tuple(given.pop("names", ())), **given)
+    fields: dict[str, Any] = {field.name: value for field, value in conditions.ListFields()}
+    return FileSelection(tuple(fields.pop("names", ())), **fields)
 
 
 def pieces(store: LmdbStore, order: ScanOrder) -> Iterator[ScanPiece]:
-    """Carry out an order. Raises FsError, CorruptState, StoreError."""
+    """Run the scan that `order` describes, and yield the pieces of its reply. Raises FsError, CorruptState, StoreError."""
     volume = load_volume(store, reads.getattr(store, order.top).volume)
     if order.request.HasField("find"):
-        yield from _walked(TreeScan(store, order), _Finder(store, order, volume))
+        yield from _scan_pieces(TreeScan(store, order), _Finder(store, order, volume))
     elif order.request.HasField("bucket"):
         from keelfs.metaserver.scans.bucket import BucketSurvey  # slow to import
 
@@ -58,16 +58,18 @@ def pieces(store: LmdbStore, order: ScanOrder) -> Iterator[ScanPiece]:
         yield from _in_pieces(survey.cells())
         yield ScanPiece(notes=survey.notes())
     else:
-        yield from _walked(TreeScan(store, order), tally := _Tally(store, order, volume))
+        scan = TreeScan(store, order)
+        tally = _Tally(store, order, volume)
+        yield from _scan_pieces(scan, tally)
         yield from _in_pieces(tally.cells())
 
 
-def _walked(scan: TreeScan, report: _Finder | _Tally) -> Iterator[ScanPiece]:
+def _scan_pieces(scan: TreeScan, report: _Finder | _Tally) -> Iterator[ScanPiece]:
     piece, size, due_s = ScanPiece(), 0, time.monotonic() + _PIECE_S
     for batch in scan:
-        if batch.listed and (found := report.add(batch)) is not None:
-            piece.found.append(found)
-            size += found.ByteSize()
+        if batch.listed and (matches := report.add(batch)) is not None:
+            piece.found.append(matches)
+            size += matches.ByteSize()
         while scan.skipped:
             piece.skipped.append(skipped := scan.skipped.pop())
             size += skipped.ByteSize()
@@ -80,8 +82,8 @@ def _walked(scan: TreeScan, report: _Finder | _Tally) -> Iterator[ScanPiece]:
 
 
 def _in_pieces(cells: Iterator[UsageCell]) -> Iterator[ScanPiece]:
-    while some := list(islice(cells, _PIECE_CELLS)):
-        yield ScanPiece(cells=some)
+    while piece_cells := list(islice(cells, _PIECE_CELLS)):
+        yield ScanPiece(cells=piece_cells)
 
 
 class _CachedUses(UseMap):
@@ -99,7 +101,7 @@ class _CachedUses(UseMap):
 
 
 class _Finder:
-    """Selects files. It reads no inode if the names suffice."""
+    """Selects the files for `keelfs find`. It reads inodes only if the conditions or the output need more than names."""
 
     def __init__(self, txn: ReadTxn, order: ScanOrder, volume: Volume) -> None:
         selection = selection_of(order.request.find.conditions)
@@ -155,7 +157,9 @@ class _Tally:
         self._sums: defaultdict[tuple[int | bytes, int, str], list[int]] = defaultdict(lambda: [0, 0])
 
     def add(self, batch: FileBatch) -> None:
-        branch, moved_ns, owner_at = batch.branch if self._by_directory else b"", batch.directory.moved_ns, self._owner_at
+        branch = batch.branch if self._by_directory else b""
+        moved_ns = batch.directory.moved_ns
+        owner_at = self._owner_at
         for inode in _inodes(self._txn, batch.listed):
             if inode.nlink > 1 and self._was_counted(inode.ino):
                 continue
@@ -163,7 +167,7 @@ class _Tally:
             age = bisect_left(self._limits_ns, used_ns(inode, moved_ns, self._uses))
             storage_class, size = "", bytes_of(inode)
             if self._has_classes and inode.allocated:
-                # The class with most of the data gets the file, and what is charged on top of the data.
+                # The file, and any bytes that are charged beyond its data, count in the class that has most of its data.
                 (storage_class, _), *others = self._by_class(inode) or [("", 0)]
                 for other, length in others:
                     self._sums[name, age, other][0] += length
@@ -192,7 +196,7 @@ class _Tally:
         return bool(before & bit)
 
     def _by_class(self, inode: Inode) -> list[tuple[str, int]]:
-        """The bytes of a file in each class, the most first."""
+        """Return (storage class, bytes) pairs for a file, the largest first."""
         lengths: Counter[str] = Counter()
         for _, value in self._txn.scan(keys.chunks(inode.ino)):
             for extent in extents.decode(value):
@@ -201,5 +205,5 @@ class _Tally:
 
 
 def _inodes(txn: ReadTxn, listed: Iterable[bytes]) -> list[Inode]:
-    wanted = [keys.INODE + value[1:9] for value in listed]
-    return codec.decode_inodes(wanted, map(txn.get, wanted))
+    inode_keys = [keys.INODE + value[1:9] for value in listed]
+    return codec.decode_inodes(inode_keys, map(txn.get, inode_keys))

@@ -32,7 +32,7 @@ BATCH_FILES: Final = 512
 
 
 class FileBatch(NamedTuple):
-    """Consecutive entries of a directory that are not directories. `listed`: the values of their listing keys."""
+    """Consecutive entries of a directory that are not directories. `listed` has the values of their listing keys."""
 
     directory: WalkedDirectory
     branch: bytes  # the top's subdirectory that they are below; "." for the top itself
@@ -60,7 +60,7 @@ class TreeScan:
 
     @property
     def position(self) -> list[int]:
-        """The place after the last batch: the top's inode, and a cookie for each level."""
+        """The position after the last batch: the inode number of the top directory, and a cookie for each level."""
         return [self._order.top, *(level.cookie for level in self._levels)]
 
     def __iter__(self) -> Iterator[FileBatch]:
@@ -73,7 +73,9 @@ class TreeScan:
                 renew_s = time.monotonic() + RENEW_S
 
     def _next_batch(self, level: _Level) -> FileBatch:
-        ino, key, listed = level.directory.inode.ino, b"", list[bytes]()
+        ino = level.directory.inode.ino
+        key = b""
+        listed: list[bytes] = []
         branch = self._levels[1].directory.name if len(self._levels) > 1 else b"."
         level.rest = level.rest or self._store.scan(keys.listings(ino), keys.listing(ino, level.cookie))
         for key, value in islice(level.rest, BATCH_FILES):
@@ -90,11 +92,12 @@ class TreeScan:
         return FileBatch(level.directory, branch, listed)
 
     def _enter(self, level: _Level, listed: bytes) -> bool:
-        """Enter the subdirectory at a level's cookie, unless it must be skipped."""
+        """Enter the subdirectory at a level's cookie. Returns False if it must be skipped."""
         ino, _, name = codec.decode_listing(listed)
-        entry = WalkedEntry(level.directory, name, level.cookie, inode := reads.getattr(self._store, ino))
+        inode = reads.getattr(self._store, ino)
+        entry = WalkedEntry(level.directory, name, level.cookie, inode)
         if inode.flags & ~level.directory.inode.flags & TRASH:
-            return False  # listings hide it too
+            return False  # listings hide the trash too
         target = junctions.target(self._store, ino) if inode.flags & JUNCTION else ""
         if target or (self._subtree is not None and not self._subtree.permits(inode, READ | EXEC)):
             self.skipped.append(scan_pb2.SkippedDirectory(path=entry.path, volume=target))

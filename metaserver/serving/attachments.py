@@ -1,4 +1,4 @@
-"""Handles the first frame of a stream: finds the client's grant, opens or resumes its session, and makes the stream.
+"""Handles the first frame of a stream: finds the client's grant, opens or resumes its session, and creates the stream.
 
 The grant is checked before the volume or a path is looked up, so a client without one learns nothing about them.
 """
@@ -43,23 +43,24 @@ from keelfs.protos.attr_layout import STAMPED, VERSION_SHIFT, stamp
 from keelfs.protos.meta_pb2 import End
 from keelfs.protos.referral import PORTS
 
-#: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
+#: An identity may have two streams for each session that it is allowed, plus this many. Recently ended streams count too.
 SPARE_STREAMS: Final = 64
-ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port makes further connections wait
-#: One resume of each session may exceed that, up to this size. After a node's death, thousands arrive at once through the other
-#: nodes, and each refusal would cost another TLS handshake.
+#: The limit on one identity's concurrent attaches. With this many connections opening, the port also delays further ones.
+ATTACHING_MAX: Final = 512
+#: One resume per session is exempt from ATTACHING_MAX, if its frame has at most this size. After a node fails, thousands of
+#: resumes arrive at once through the other nodes, and each refusal would cost another TLS handshake.
 _RESUME_BYTES_MAX: Final = 32 << 10
-ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
-_GATHER_S: Final = 0.1  # in a crowd, the attaches of so long share one log entry and one round of messages between the nodes
+ATTACH_S: Final = 0.002  # the approximate time that a TLS handshake and an attach cost the leader
+_GATHER_S: Final = 0.1  # in a crowd, the attaches within this interval share one log entry and one round of Raft messages
 _STAMPS_MAX: Final = 50_000  # a mount drops the pages of further open files
-_SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
+_SPELLINGS_MAX: Final = 4  # how many names with `@` in a path are tried as snapshots
 _OTHER_CLUSTER: Final = Ending(End.UNAVAILABLE, "other-cluster", "another cluster has this address, or the volume is gone")
 _GONE_BACK: Final = Ending(End.NOT_FOUND, "gone-back", "the servers have an older state than this client has seen")
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
 
 class AcceptedClient(NamedTuple):
-    """An accepted client. `forwarded`: if its session is at a source or at the leader."""
+    """A client whose attach was accepted. `forwarded` is set if this node forwards its session to a source or the leader."""
 
     session: LiveSession
     volume: Volume
@@ -81,8 +82,11 @@ class Attachments:
         self._resuming: set[int] = set()  # sessions with an attach that ATTACHING_MAX does not limit
 
     async def attach(self, raw_bytes: int, frame: meta_pb2.ClientFrame, caller: RemoteCaller) -> AcceptedClient:
-        """Check a stream's first frame, and open or resume its session. `raw_bytes`: the frame's size on the wire. `caller`: of
-        the connection. Raises FrameError, AttachRefused, ReplicationError."""
+        """Check a stream's first frame, and open or resume its session.
+
+        `raw_bytes` is the frame's size on the wire, and `caller` is the peer of the connection. Raises FrameError,
+        AttachRefused, ReplicationError.
+        """
         attach = frame.attach
         if not frame.HasField("attach") or frame.requests or frame.released or frame.detach:
             raise wire.FrameError("the first frame of a stream holds `attach` and nothing else")
@@ -96,6 +100,8 @@ class Attachments:
         if self._role.barrier is not None:
             if self._sessions.is_crowd:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % _GATHER_S)
+            # Without the barrier, a deposed leader could decide from a stale state: it might accept a revoked grant, or report
+            # that a live session does not exist.
             await self._role.barrier.reached()
         if attach.cluster:
             self._require_cluster(attach)
@@ -116,8 +122,9 @@ class Attachments:
     def new_stream(
         self, attach: meta_pb2.Attach, accepted: AcceptedClient, on_error: Callable[[Stream, Exception], None]
     ) -> Stream:
-        """Make the stream, decide what its client may cache, and put `attached` into its frame."""
-        resources, txn, (session, _, permit, forwarded) = self._resources, self._txn, accepted
+        """Create the stream, decide what its client may cache, and put `attached` into its frame."""
+        resources, txn = self._resources, self._txn
+        session, _, permit, forwarded = accepted
         throttle = self._budgets.throttle_of(permit.caller, session.id)
         stream = Stream(
             session.volume,
@@ -137,16 +144,17 @@ class Attachments:
         stream.acknowledges = wants_cache and not stream.is_uncached
         if not txn.may_be_live(session.root) and (view := txn.view_of(session.root)) is not None:
             stream.snapshot = view.snapshot.number
-        # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
+        # Cached opens are unsafe at a mirror, whose changes do not wait for mounts, and under a grant with a list of users,
+        # where only the server can check an open.
         stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(resources.store) is None
         stream.keeps_pages = wants_cache and bool(attach.open_inodes) and not stream.snapshot
         session.permit = permit
-        self._describe(accepted, stream, resumed=bool(attach.session))
+        self._fill_attached(accepted, stream, resumed=bool(attach.session))
         self._role.prepare(stream, attach, forwarded)
         return stream
 
-    def _describe(self, accepted: AcceptedClient, stream: Stream, *, resumed: bool) -> None:
-        """Fill in `attached`."""
+    def _fill_attached(self, accepted: AcceptedClient, stream: Stream, *, resumed: bool) -> None:
+        """Fill in the `attached` message that answers the attach."""
         resources, store, attached = self._resources, self._resources.store, stream.frame.attached
         session, volume, permit, _ = accepted
         in_snapshot = not self._txn.may_be_live(session.root)
@@ -154,11 +162,12 @@ class Attachments:
         attached.certificate_expires_s = session.certificate.expires_s if session.certificate is not None else 0
         attached.session, attached.secret = session.id, session.secret
         attached.root, attached.snapshot = session.root, stream.snapshot
-        with contextlib.suppress(FsError):  # destroyed meanwhile
+        with contextlib.suppress(FsError):  # the volume may have been destroyed meanwhile
             volume = reads.volume(store, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(store, volume)
         attached.ttl_ms = int(self._sessions.ttl_s * 1000)
-        attached.resumed, attached.leased_until = resumed, reads.leased_until(store, session.id) if resumed else 0
+        attached.resumed = resumed
+        attached.leased_until = reads.leased_until(store, session.id) if resumed else 0
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
         attached.protocol = wire.PROTOCOL
@@ -182,33 +191,41 @@ class Attachments:
         self._sessions.connect(session, stream)
         self._role.join(stream, accepted.forwarded)
 
-    async def watch_open_files(self, stream: Stream, listed: Sequence[int], of_leader: bytes | None) -> None:
-        """Let a connected stream watch its open files, and add their stamps to `attached`. A proxy passes on only those stamps
-        `of_leader` that its own state confirms."""
+    async def watch_open_files(self, stream: Stream, open_inodes: Sequence[int], leader_stamps: bytes | None) -> None:
+        """Add watches on a connected stream's open files, and put the stamps of their versions into `attached`.
+
+        The client keeps the cached pages of a file only if its stamp matches. A proxy passes on only those `leader_stamps` that
+        its own state confirms.
+        """
         stamps, guard = bytearray(), stream.guard
-        allowed = None if of_leader is None else set(STAMPED.iter_unpack(of_leader))
-        async for ino in stream.budget.share.paced(listed[:_STAMPS_MAX]):
+        allowed = None if leader_stamps is None else set(STAMPED.iter_unpack(leader_stamps))
+        async for ino in stream.budget.share.paced(open_inodes[:_STAMPS_MAX]):
             with contextlib.suppress(CorruptState):  # reading the file will report it
                 inode = footprint.find(self._txn, ino)
                 if inode is None or inode.volume != stream.volume or (guard is not None and not guard.may_read(inode)):
                     continue
                 stamped = ino, stamp(inode.version << VERSION_SHIFT, inode.ctime_ns)
+                # Another mount may have changed a leased file locally, so its version in the state proves nothing.
                 if (allowed is None or stamped in allowed) and not self._role.is_leased_elsewhere(stream, inode):
                     self._tables.interest.watch_inode(stream, ino)
                     stamps += STAMPED.pack(*stamped)
         stream.amend_attached(meta_pb2.Attached(stamps=bytes(stamps)))
 
     def _require_cluster(self, attach: meta_pb2.Attach) -> None:
-        """Refuse an attach meant for another cluster. Check this first: a wrong cluster's verdict would end the session."""
+        """Refuse an attach that is meant for another cluster.
+
+        This check must come first. Otherwise the wrong cluster would report an unknown session, and the client would give up a
+        session that is still open.
+        """
         try:
-            is_meant = (
+            is_this_cluster = (
                 mirror.owner_of(self._txn, self._volume(attach.volume).id, self._resources.cluster_id()) == attach.cluster
             )
         except AttachRefused as refused:
             if refused.ending.reason != "no-volume":
                 raise
-            is_meant = False
-        if not is_meant:
+            is_this_cluster = False
+        if not is_this_cluster:
             raise AttachRefused(_OTHER_CLUSTER)
         attach.ClearField("cluster")  # a mirror keeps the attach, and its source may change
 
@@ -218,30 +235,30 @@ class Attachments:
         """Attach within the limits of the caller's identity, and in its turn."""
         policy = self._permits.policy
         if b"@" in attach.subdir and caller.delegation is None:
-            attach.subdir = await self._path_meant(attach, caller)
+            attach.subdir = await self._expand_snapshot_path(attach, caller)
         grant = policy.mount_grant(caller, attach.volume, attach.subdir)
         if refusal := self._resources.stalls.refusal(caller, attach.session, is_open=bool(attach.session) and not attach.wakes):
             raise AttachRefused(refusal)
-        self._budgets.set_admin(caller, any(one.role is grants.Role.ADMIN for one in policy.grants(caller)))
+        self._budgets.set_admin(caller, any(caller_grant.role is grants.Role.ADMIN for caller_grant in policy.grants(caller)))
         budget = self._budgets.of(caller)
-        most = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self._sessions.sessions_max)
+        sessions_max = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self._sessions.sessions_max)
         is_exempt = is_small and attach.session not in self._resuming and self._knows_secret(attach)
-        if most and not (
-            (is_exempt or budget.has_capacity(lambda one: one.attaching, ATTACHING_MAX))
-            and budget.has_capacity(lambda one: one.attaching + len(one.streams), 2 * most + SPARE_STREAMS)
+        if sessions_max and not (
+            (is_exempt or budget.has_capacity(lambda level: level.attaching, ATTACHING_MAX))
+            and budget.has_capacity(lambda level: level.attaching + len(level.streams), 2 * sessions_max + SPARE_STREAMS)
         ):
             raise AttachRefused(_TOO_OFTEN)
-        for one in budget.levels:
-            one.attaching += 1
+        for level in budget.levels:
+            level.attaching += 1
         if is_exempt:
             self._resuming.add(attach.session)
         try:
             await budget.share.turn(budget.token)
             budget.share.charge(ATTACH_S)
-            return await self._attach(attach, caller, connected, grant, most)
+            return await self._attach(attach, caller, connected, grant, sessions_max)
         finally:
-            for one in budget.levels:
-                one.attaching -= 1
+            for level in budget.levels:
+                level.attaching -= 1
             if is_exempt:
                 self._resuming.remove(attach.session)
 
@@ -249,17 +266,22 @@ class Attachments:
         record = reads.session(self._txn, attach.session) if attach.session else None
         return record is not None and hmac.compare_digest(record.secret, attach.secret)
 
-    async def _path_meant(self, attach: meta_pb2.Attach, caller: RemoteCaller) -> bytes:
-        """The path with `DIRECTORY@NAME` spelled out, if the caller finds no such name but such a snapshot."""
+    async def _expand_snapshot_path(self, attach: meta_pb2.Attach, caller: RemoteCaller) -> bytes:
+        """Return the attach's path, with `DIRECTORY@NAME` expanded to the path of that snapshot.
+
+        A name is expanded only if the caller can see the snapshot, and no entry with the literal name.
+        """
         names = components(attach.subdir)
-        for at in [at for at, name in enumerate(names) if spelled_out(name)][:_SPELLINGS_MAX]:
-            spelled = [*names[:at], *spelled_out(names[at])]
-            if not await self._finds(attach, caller, names[: at + 1]) and await self._finds(attach, caller, spelled):
-                return b"/".join([*spelled, *names[at + 1 :]])
+        candidates = [depth for depth, name in enumerate(names) if spelled_out(name)]
+        for depth in candidates[:_SPELLINGS_MAX]:
+            expanded = [*names[:depth], *spelled_out(names[depth])]
+            has_literal_name = await self._path_exists(attach, caller, names[: depth + 1])
+            if not has_literal_name and await self._path_exists(attach, caller, expanded):
+                return b"/".join([*expanded, *names[depth + 1 :]])
         return attach.subdir
 
-    async def _finds(self, attach: meta_pb2.Attach, caller: RemoteCaller, names: list[bytes]) -> bool:
-        """Whether something is at this path, inside the caller's grants."""
+    async def _path_exists(self, attach: meta_pb2.Attach, caller: RemoteCaller, names: list[bytes]) -> bool:
+        """Whether the path exists and is inside the caller's grants."""
         path = b"/".join(names)
         try:
             grant = self._permits.policy.mount_grant(caller, attach.volume, path)
@@ -280,8 +302,9 @@ class Attachments:
     ) -> AcceptedClient:
         volume = self._volume(attach.volume)
         if attach.subdir and not attach.session and not attach.diagnostic:
+            # The directory may exist only in a leaseholder's journal, so wait until no lease covers its path.
             await self._role.reach(volume, attach.subdir)
-        subtree = await self._granted(volume, grant, caller, attach.subdir)
+        subtree = await self._granted_subtree(volume, grant, caller, attach.subdir)
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
         forwarded = await self._role.open(attach, permit, connected)
         if forwarded is not None:
@@ -293,11 +316,12 @@ class Attachments:
             session = await self._resume(attach, permit)
         else:
             root = await self._root(volume, attach.subdir, subtree, caller)
-            if attach.HasField("delegation") and not self._txn.may_be_live(root.ino):  # it would prevent the deletion
+            if attach.HasField("delegation") and not self._txn.may_be_live(root.ino):
+                # A session inside a snapshot would prevent the snapshot's deletion.
                 raise Denied("the directory is inside a snapshot; name one of the live files")
             limits = session_limits.of_permit(self._permits.policy, permit, sessions_max)
             if (earlier := self._sessions.with_secret(attach.new_secret)) is not None:
-                earlier.require_current(attach)  # or it would open a second session
+                earlier.require_current(attach)  # otherwise a delayed copy of the attach would open a second session
             session = await self._sessions.open(
                 volume.id,
                 root.ino,
@@ -314,26 +338,35 @@ class Attachments:
 
     async def _resume(self, attach: meta_pb2.Attach, permit: Permit) -> LiveSession:
         proof = attach.session, attach.secret, permit.subtree.volume, permit.caller.identity
-        if (known := self._sessions.with_secret(attach.secret)) is not None:
-            known.require_current(attach)  # first, because a refused client must not keep the session alive
+        if (existing := self._sessions.with_secret(attach.secret)) is not None:
+            existing.require_current(attach)  # before `resume`, which would let a stale attach keep the session alive
         session = self._sessions.resume(*proof)
         root = footprint.find(self._txn, session.root)
         if permit.grant.path and (root is None or not permit.subtree.contains(root)):
             raise Denied("the mounted directory was removed, or is no longer inside the grant; put it back, or mount again")
-        share, before = self._budgets.of(permit.caller).share, session.permit
-        if before is not None and before.subtree.top != permit.subtree.top:
+        share = self._budgets.of(permit.caller).share
+        previous_permit = session.permit
+        if previous_permit is not None and previous_permit.subtree.top != permit.subtree.top:
             session.changed_subtree = True
         guard = self._permits.guard(permit, session.id)
         if lost_changes.has_gone_back(self._txn, attach, guard):
-            session.fenced = True  # also if the log has no space to close it
+            # The client would otherwise write after data that is lost, and rely on locks that the state does not have. The
+            # fence keeps it out even if the log has no space to close the session.
+            session.fenced = True
             await self._sessions.close(session, expired=True)
             raise AttachRefused(_GONE_BACK)
-        held = await listed_files.accepted(self._txn, session, guard, attach.open_inodes, share)
-        self._sessions.resume(*proof)  # the session may have ended meanwhile
-        if session.permit is not before and session.permit is not None and session.permit.subtree.top != permit.subtree.top:
-            raise AttachRefused(CHANGED)  # another stream has resumed it meanwhile
+        open_inodes = await listed_files.accepted(self._txn, session, guard, attach.open_inodes, share)
+        # Checking the list has yielded to other tasks. Meanwhile the session may have ended, or another stream may have resumed
+        # it under a grant for another directory, so the list may no longer be valid.
+        self._sessions.resume(*proof)
+        if (
+            session.permit is not previous_permit
+            and session.permit is not None
+            and session.permit.subtree.top != permit.subtree.top
+        ):
+            raise AttachRefused(CHANGED)
         session.accept(attach)
-        self._tables.open_files.attach(session.id, held)
+        self._tables.open_files.attach(session.id, open_inodes)
         return session
 
     def _volume(self, name: str) -> Volume:
@@ -349,31 +382,40 @@ class Attachments:
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT))
         return volume
 
-    async def _granted(self, volume: Volume, grant: Grant, caller: RemoteCaller, path: bytes) -> Subtree:
-        """The subtree of a session's grant. A mount's user gets one error for every wrong directory, and so learns no names."""
-        hidden = () if caller.delegation is None else (Denied, AttachRefused)
-        with contextlib.suppress(*hidden):
-            way = None
+    async def _granted_subtree(self, volume: Volume, grant: Grant, caller: RemoteCaller, path: bytes) -> Subtree:
+        """Return the subtree of a session's grant.
+
+        A delegated caller gets the same error for every unusable directory, so it cannot probe for names.
+        """
+        hidden_errors = () if caller.delegation is None else (Denied, AttachRefused)
+        with contextlib.suppress(*hidden_errors):
+            outer_subtree = None
             for outer in self._permits.outer_grants(caller, volume.name, path):
-                way = await self._subtree(volume, outer, caller, way)
-            subtree = await self._subtree(volume, grant, caller, way)
+                outer_subtree = await self._subtree(volume, outer, caller, outer_subtree)
+            subtree = await self._subtree(volume, grant, caller, outer_subtree)
             if caller.delegation is None or caller.delegation.top == subtree.top:
                 return subtree
         raise Denied("the mounted directory was moved or removed, or you may not enter it; check it, or mount it again")
 
-    async def _subtree(self, volume: Volume, grant: Grant, caller: RemoteCaller, way: Subtree | None = None) -> Subtree:
-        """The subtree of a grant's directory. `way` is the subtree of the grant that a token or a delegation narrows."""
+    async def _subtree(
+        self, volume: Volume, grant: Grant, caller: RemoteCaller, outer_subtree: Subtree | None = None
+    ) -> Subtree:
+        """Return the subtree of a grant's directory. `outer_subtree` belongs to the grant that a token or
+        delegation narrows.
+        """
 
-        def is_meant(one: Snapshot) -> bool:
-            return is_left_at(self._txn, one, grant.path) and (way is None or way.shows(one))
+        def matches_grant(snapshot: Snapshot) -> bool:
+            return is_left_at(self._txn, snapshot, grant.path) and (outer_subtree is None or outer_subtree.shows(snapshot))
 
         try:
-            top = self._directory(volume, grant.path, way)
+            top = self._directory(volume, grant.path, outer_subtree)
         except AttachRefused:
-            found = await recorded_paths.find(self._txn, volume.id, grant.path, is_meant, self._budgets.of(caller).share)
-            if found is None:
+            snapshot_match = await recorded_paths.find(
+                self._txn, volume.id, grant.path, matches_grant, self._budgets.of(caller).share
+            )
+            if snapshot_match is None:
                 raise
-            top = self._directory(volume, grant.path, way, root_of(found[0]), found[1])
+            top = self._directory(volume, grant.path, outer_subtree, root_of(snapshot_match[0]), snapshot_match[1])
         return self._permits.subtree(grant, top)
 
     async def _root(self, volume: Volume, path: bytes, subtree: Subtree, caller: RemoteCaller) -> Inode:
@@ -381,28 +423,37 @@ class Attachments:
         try:
             return self._directory(volume, path, subtree)
         except AttachRefused:
-            found = await recorded_paths.find(self._txn, volume.id, path, subtree.shows, self._budgets.of(caller).share)
-            if found is None:
+            snapshot_match = await recorded_paths.find(
+                self._txn, volume.id, path, subtree.shows, self._budgets.of(caller).share
+            )
+            if snapshot_match is None:
                 raise
-        return self._directory(volume, path, subtree, root_of(found[0]), found[1])
+        return self._directory(volume, path, subtree, root_of(snapshot_match[0]), snapshot_match[1])
 
     def _directory(self, volume: Volume, path: bytes, subtree: Subtree | None = None, start: int = 0, skip: int = 0) -> Inode:
-        """The directory at a path. From the top of `subtree` on, the grant's users need search permission. `start`: where the
-        first `skip` names lead."""
-        shown = path.decode("utf-8", "backslashreplace")
+        """Resolve a path to a directory. Raises AttachRefused, Denied.
+
+        Inside `subtree`, the grant's users need search permission. If `start` is given, it is the inode to which the first
+        `skip` names resolve.
+        """
+        printable_path = path.decode("utf-8", "backslashreplace")
         try:
             inode = reads.getattr(self._txn, start or volume.root)
             names = components(path)
             for depth, name in enumerate(names[skip:], skip + 1):
                 if subtree is not None and inode.is_dir and subtree.contains(inode) and not subtree.may_enter(inode.ino):
-                    raise Denied(f"the grant's users may not search a directory above {shown!r}; check its mode and owner")
+                    raise Denied(
+                        f"the grant's users may not search a directory above {printable_path!r}; check its mode and owner"
+                    )
                 inode = reads.require_same_volume(self._txn, reads.lookup(self._txn, inode.ino, name), names, depth)
-        except AtJunction as at:
-            raise AttachRefused(Ending(End.NOT_FOUND, "junction", at.detail, at.errno, junction=at.told)) from at
+        except AtJunction as junction:
+            raise AttachRefused(
+                Ending(End.NOT_FOUND, "junction", junction.detail, junction.errno, junction=junction.told)
+            ) from junction
         except FsError as error:
-            detail = f"there is no directory {shown!r} in volume {volume.name!r}"
+            detail = f"there is no directory {printable_path!r} in volume {volume.name!r}"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-subdir", detail, error.errno)) from error
         if not inode.is_dir:
-            detail = f"{shown!r} in volume {volume.name!r} is not a directory"
+            detail = f"{printable_path!r} in volume {volume.name!r} is not a directory"
             raise AttachRefused(Ending(End.INVALID_ARGUMENT, "not-a-directory", detail, errno.ENOTDIR))
         return inode

@@ -1,8 +1,8 @@
 """Checks the changes that clients send, submits them to the write queue, and answers them when their entry is applied.
 
-A change takes effect exactly once, and its client learns that result however often it sends the change. So a check refuses only
-a first copy. A later copy that exceeds a limit is logged all the same, so that the observers see it. One that the guard refuses
-is never logged: `LoggedChanges.refuse` finds the result of the first.
+A change takes effect exactly once, and its client gets the same result however often it resends the change. So the checks
+refuse only the first copy. A resent copy that exceeds a limit is logged anyway, so that the observers see it. A resent copy
+that the guard refuses is never logged; `LoggedChanges.refuse` answers it with the result of the first copy.
 """
 
 from __future__ import annotations
@@ -61,16 +61,16 @@ from keelfs.raft.errors import ReplicationError
 
 #: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
 RESULTS_MAX: Final = 1 << 18
-#: The streams of one identity divide this among them. Each keeps RESULTS_MIN, which is twice what a mount has in flight.
+#: The streams of one identity share this many results. Each gets at least RESULTS_MIN, twice what a mount has in flight.
 IDENTITY_RESULTS_MAX: Final = 1 << 22
 RESULTS_MIN: Final = 8192
-#: A change weighs 1 in its identity's share, plus 1 for so many bytes, supplementary groups (which take about as many bytes
-#: when decoded), or units of work (which are an upper estimate).
+#: A change weighs 1 in its identity's share. It weighs 1 more for every UNIT_BYTES bytes, for every _UNIT_GROUPS supplementary
+#: groups (which take about as many bytes when decoded), and for every _UNIT_WORK units of work (an upper estimate).
 UNIT_BYTES: Final = 8192
 _UNIT_GROUPS: Final = 256
 _UNIT_WORK: Final = 2
 _ADD_SLICES: Final = types_that(Does.ADD_SLICES)
-#: Their refusals, such as EEXIST, show a program the changes of others.
+#: The operations whose refusals, such as EEXIST, reveal the changes of other mounts to a program.
 _REVEALING: Final = types_that(Does.ADD_NAME) | types_that(Does.REMOVE_NAME) | types_that(Does.SET_ATTRIBUTES)
 
 
@@ -79,29 +79,31 @@ def _results_max(stream: Stream) -> int:
 
 
 def _new_slices(op: Op) -> int:
-    """The most slices that a change adds."""
+    """Return an upper bound of the number of slices that a change adds."""
     return sum([len(getattr(step, "slices", ())) or 1 for step in steps_of(op) if type(step) in _ADD_SLICES])
 
 
-def _encode(stream: Stream, request: meta_pb2.Request, answer: Result | FsError) -> None:
+def _answer_without_logging(stream: Stream, request: meta_pb2.Request, answer: Result | FsError) -> None:
     if isinstance(answer, FsError):
         wire.encode_error(stream.frame, request.id, answer)
     else:
         wire.encode_result(stream.frame, request.id, request.WhichOneof("op") or "", answer)
+        # Without this flag, the client would list the seq when it resumes. If the state has no result for it, that would look
+        # like a rollback (lost_changes.py).
         stream.frame.responses[-1].unlogged = not answer.errno
 
 
 def _accept(request: meta_pb2.Request, kind: str) -> Op:
-    """The operation of a change. Raises FsError if it must not enter the log."""
+    """Validate a change and return its operation. Raises FsError if it must not enter the log."""
     if not request.seq:
         raise FsError(errno.EINVAL, f"{kind} without seq")
-    if request.seq >= 1 << 63:  # a link to a proxy carries it with a sign
+    if request.seq >= 1 << 63:  # the link to a proxy carries the seq as a signed integer
         raise FsError(errno.EINVAL, f"{kind} with a seq of more than 63 bits")
     return wire.accept(request, kind)
 
 
 def _answer_in_snapshot(queries: Queries, session: LiveSession, op: Op) -> Result | None:
-    """The result of a change that concerns a snapshot; None if the core decides it. Raises FsError."""
+    """Return the result of a change that names a snapshot, or None if the state machine must decide. Raises FsError."""
     try:
         return read_only.answer(queries.txn, session.volume, op)
     except CorruptState as damage:
@@ -110,11 +112,14 @@ def _answer_in_snapshot(queries: Queries, session: LiveSession, op: Op) -> Resul
 
 @dataclass(frozen=True, slots=True)
 class RefusedChanges:
-    """Replaces LoggedChanges at a proxy or a mirror, for the sessions that only this node has. `why`: for the client."""
+    """Refuses changes with EROFS, and gives the client `reason` as the detail.
+
+    A proxy or a mirror uses it in place of LoggedChanges, for the sessions that exist only on that node.
+    """
 
     queries: Queries
-    why: str
-    uses: LocalUses | None = None  # at a mirror
+    reason: str
+    uses: LocalUses | None = None  # set only at a mirror
 
     def execute(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         try:
@@ -122,18 +127,21 @@ class RefusedChanges:
             result = _answer_in_snapshot(self.queries, session, op) if read_only.may_concern(op) else None
             if self.uses is not None and request.note_reads.used:
                 result = self.uses.add(session.volume, request.note_reads.used)
-            _encode(stream, request, result or Result(errno.EROFS, self.why))
+            _answer_without_logging(stream, request, result or Result(errno.EROFS, self.reason))
         except FsError as error:
-            _encode(stream, request, error)
+            _answer_without_logging(stream, request, error)
 
     def refuse(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, error: FsError) -> bool:
-        _encode(stream, request, error)
+        _answer_without_logging(stream, request, error)
         return True
 
 
 @dataclass(frozen=True, slots=True)
 class LoggedChanges:
-    """The changes of one leadership. `ending_of`: how a stream ends if the outcome of a change is unknown."""
+    """Checks, submits and answers changes during one leadership.
+
+    `ending_of` returns the ending for a stream that has a change with an unknown outcome.
+    """
 
     queries: Queries
     writes: Writes
@@ -150,10 +158,14 @@ class LoggedChanges:
     def execute(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         """Check a change that the guard has allowed, and submit or refuse it."""
         seq, acked_seq = request.seq, session.acked_seq
+        # The state keeps each result until the client acknowledges it. A client that never does would make the state grow
+        # without bound.
         is_ahead = seq - acked_seq > RESULTS_MIN and seq - acked_seq > _results_max(stream)
         if is_ahead and not self._may_be_ahead(session, seq):
             stream.end(UNACKNOWLEDGED)
             return
+        # Only the leader's lease table shows whether a change is late, or whether a mkdir may get a lease. Both facts are
+        # written into the logged request, or the replicas could not apply it as the leader does.
         is_late = self.leases.is_late(session.id) if request.at_ns else bool(request.seen)
         if is_late:
             request.late = True
@@ -166,7 +178,7 @@ class LoggedChanges:
             if type(op) is NoteReads:
                 op = self._without_recorded(session, request.note_reads, op)
                 if not (op.inodes or op.used):
-                    _encode(stream, request, Result())
+                    _answer_without_logging(stream, request, Result())
                     return
                 raw = request.SerializeToString()
         except FsError as error:
@@ -175,14 +187,17 @@ class LoggedChanges:
         item = Item(
             session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late, request.seen, ticket=request.ticket
         )
+        # A resent change is logged even if a check fails now. Its first copy may have taken effect, and the client must get
+        # that result instead of a refusal.
         try:
             answer = self._check(session, stream, request, kind, item)
-            if answer is not None and not self.writes.is_again(session.id, seq):
-                _encode(stream, request, answer)
+            if answer is not None and not self.writes.is_duplicate(session.id, seq):
+                _answer_without_logging(stream, request, answer)
                 return
-        except FsError as error:  # kept in a variable, it would form a cycle with this frame, and keep the request in memory
-            if not self.writes.is_again(session.id, seq):
-                _encode(stream, request, error)
+        except FsError as error:
+            # Storing the error in `answer` would form a reference cycle with this stack frame, and keep the request in memory.
+            if not self.writes.is_duplicate(session.id, seq):
+                _answer_without_logging(stream, request, error)
                 return
         self._submit(session, stream, request, kind, raw, item)
 
@@ -192,23 +207,28 @@ class LoggedChanges:
         return is_blocked or self.clones.is_running(session.id, session.acked_seq + 1)
 
     def _without_recorded(self, session: LiveSession, message: meta_pb2.NoteReads, op: NoteReads) -> NoteReads:
-        """Remove the uses that would change nothing from an operation and its message. Raises FsError."""
+        """Remove the file uses that are already recorded from `message`, and return the reduced operation. Raises FsError."""
         try:
-            message.used[:] = new = UseMap(self.queries.txn, session.volume).unrecorded(op.used, self.writes.wall_ns)
+            message.used[:] = unrecorded = UseMap(self.queries.txn, session.volume).unrecorded(op.used, self.writes.wall_ns)
         except CorruptState as damage:
             raise self.queries.damaged(session, op.declared.kind, damage) from damage
-        return NoteReads(op.inodes, op.atime_ns, new)
+        return NoteReads(op.inodes, op.atime_ns, unrecorded)
 
     def refuse(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, error: FsError) -> bool:
-        """Answer a change that must not be logged. False if it was sent before: then it gets the result of its first copy."""
-        seq, done = request.seq, partial(self._answer_copy, stream, request.id, request.WhichOneof("op") or "", request.seq)
-        if (first := machine.find_result(self.queries.txn, session.id, seq)) is not None:
+        """Refuse a change that must not be logged, and return True.
+
+        If the change was sent before, it gets the result of its first copy instead, and this returns False.
+        """
+        seq = request.seq
+        done = partial(self._answer_copy, stream, request.id, request.WhichOneof("op") or "", seq)
+        if (first_result := machine.find_result(self.queries.txn, session.id, seq)) is not None:
             self.admission.end(session.id, seq)
-            _encode(stream, request, first)
+            _answer_without_logging(stream, request, first_result)
         elif self.clones.join(session.id, seq, done) or self.writes.join(session.id, seq, done):
+            # The first copy is still in progress and may succeed, so this copy waits for its outcome.
             stream.lane.begin_write(1)
         else:
-            _encode(stream, request, error)
+            _answer_without_logging(stream, request, error)
             return True
         return False
 
@@ -232,14 +252,19 @@ class LoggedChanges:
     def _check(
         self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, item: Item
     ) -> Result | FsError | None:
-        """The answer to a change that is not to be logged; None if it is. Raises FsError, which is an answer too."""
+        """Return the answer to a change that must not be logged, or None if it may be logged.
+
+        A refusal may also be raised as FsError.
+        """
         op, refusal = item.op, None
-        if (blocked := self.admission.refusal_by_claim(stream, request, kind)) is not None:
-            return blocked
-        # The mount has made it under a lease, or before its session expired.
+        if (claim_refusal := self.admission.refusal_by_claim(stream, request, kind)) is not None:
+            return claim_refusal
+        # The mount accepted this change under a lease, or before its session expired. Without this check, a late change could
+        # overwrite what another mount has done since (invariant L4).
         if (item.at_ns or request.seen) and (conflict := self.admission.conflict(session.id, request, kind)) is not None:
             return conflict
-        # A journal's `.snapshots` is older than the snapshots, and hides them.
+        # Write-back changes are exempt. An entry named `.snapshots` in a journal is older than the directory's snapshots, and
+        # hides them.
         if not item.at_ns and read_only.may_concern(op) and (result := _answer_in_snapshot(self.queries, session, op)):
             return result
         if machine.OPS[type(op)].opens:
@@ -259,6 +284,8 @@ class LoggedChanges:
     ) -> None:
         """Charge a change to its lane, and queue it for the log."""
         op = item.op
+        # A change that no lease covers is registered until it is answered. Otherwise another mount could get a lease with a
+        # copy of the directory that lacks this change.
         if not item.at_ns or self.leases.is_late(session.id):
             self.admission.begin(stream, request, kind)
         weight = len(raw) // UNIT_BYTES
@@ -266,46 +293,54 @@ class LoggedChanges:
             raw = wire.without_padding(request, kind)
             creds = [getattr(step, "cred", ROOT) for step in steps_of(op)]
             weight += sum([len(cred.groups) + len(cred.barring) for cred in creds]) // _UNIT_GROUPS
-        if type(op) is not Clone:  # which waits outside the write queue, perhaps for minutes
+        if type(op) is not Clone:  # a clone waits outside the write queue, perhaps for minutes
             weight += 1 + int(self.writes.work_of(item, session.volume)) // _UNIT_WORK
         steps = change_count(op)
         done = partial(self._answer, stream, request.id, item, weight, steps)
         if type(op) in (CommitSlices, Run) and (commit := getattr(request, kind)).reserved_bytes:
-            self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.reserved_bytes)
+            self.reservations.begin_commit(session.id, request.seq, commit.pool, commit.reserved_bytes)
             done = partial(self._answer_commit, item, done)
         stream.lane.begin_write(weight, steps)
         if type(op) is Clone:
-            self.clones.submit(item, raw, session.volume, done, [one.clones for one in stream.budget.levels[::-1]])
+            self.clones.submit(item, raw, session.volume, done, [level.clones for level in stream.budget.levels[::-1]])
         else:
             self.writes.submit(item, raw, done, session.volume)
 
     def _answer_commit(self, item: Item, done: Done, outcome: Result | ReplicationError) -> None:
         """Answer a commit that uses a quota reservation. If it was refused before it was logged, the reservation stays."""
-        self.reservations.stays(item.session, item.seq)
+        self.reservations.end_commit(item.session, item.seq)
         done(outcome)
 
     def _answer(
         self, stream: Stream, request_id: int, item: Item, weight: int, steps: int, outcome: Result | ReplicationError
     ) -> None:
-        """Queue the result of a change for the next frame, as soon as no other mount shows the old state. The author of a
-        change of contents waits for that by itself."""
+        """Queue the result of a change for the next frame, as soon as no other mount shows the old state.
+
+        A change of file contents is answered at once, and its client then waits with AwaitAcknowledged.
+        """
         stream.lane.end_write(weight, steps)
         if stream.guard is not None:
             self.admission.growth.end(item.session, stream.volume, item.seq, answered=isinstance(outcome, Result))
         if not isinstance(outcome, Result):
+            # The change may still take effect, so an errno could be false. Ending the stream makes the client resend the change
+            # with the same seq.
             stream.end(self.ending_of(outcome))
             return
         self.admission.end(item.session, item.seq)
         if outcome.errno == errno.ESTALE and stream.ending is not None:
             return  # the session has expired first; the client sends the change again when it has woken the session
-        # Settle reports the change of an earlier attempt, so it waits for the invalidations of that one.
+        # Settle reports the change of an earlier attempt, so it waits for that attempt's invalidations.
         author, seq = (outcome.first, outcome.count) if type(item.op) is Settle and outcome.inode else (item.session, item.seq)
         if not self.acknowledgements.is_unacknowledged(author, seq):
             self._return_result(stream, request_id, item, outcome)
+            # A refusal such as EEXIST can reveal another mount's unacknowledged change, so it waits like a read (invariant
+            # L12).
             may_reveal = (outcome.errno or outcome.existed) and type(item.op) in _REVEALING
             if may_reveal and not item.at_ns and not changes_data(item.op):
                 hold_last_answer(self.acknowledgements, self.queries.txn, stream, item.op)
-        elif changes_data(item.op) or type(item.op) is CompactChunk:  # the mount may hold pages that it has to drop
+        elif changes_data(item.op) or type(item.op) is CompactChunk:
+            # Until it has this answer, the mount may hold pages that an invalidation requires it to drop. If the answer waited,
+            # two mounts that write one file could each wait for the other's acknowledgement.
             self._return_result(stream, request_id, item, outcome)
             stream.frame.responses[-1].unacknowledged = True
         else:
@@ -320,7 +355,7 @@ class LoggedChanges:
     def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
         if stream.ending is not None and type(item.op) is AllocateIds:
             return  # the numbers may need a new data key, so the client must attach and ask again
-        if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
+        if item.at_ns and result.inode is not None:  # the leaseholder has computed the rest of the result itself
             stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))
         else:
             wire.encode_result(stream.frame, request_id, item.op.declared.kind, result)

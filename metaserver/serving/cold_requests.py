@@ -1,7 +1,8 @@
-"""What a request will read of the state, so that its pages can be prefetched (store/prefetcher.py).
+"""Predicts which parts of the state a request will read, so that their pages can be prefetched (store/prefetcher.py).
 
-A request that is missing here, or reads more than its row, still gets the right answer. But it may stop the event loop.
-Nothing has checked these requests yet, so each row bounds its own work.
+Each kind of request has a *probe*, a function that makes the same reads. A request that has no probe, or reads more than its
+probe, still gets the right answer, but it may block the event loop. The requests are not validated yet, so each probe bounds
+its own work.
 """
 
 from __future__ import annotations
@@ -36,75 +37,81 @@ _LEVELS_MAX: Final = 32
 _LISTED_MAX: Final = 4096
 
 
-def _above(txn: ReadTxn, directory: int) -> None:
+def _read_ancestors(txn: ReadTxn, directory: int) -> None:
     list(islice(quotas.above(txn, directory), _LEVELS_MAX))
 
 
-def _lookup(txn: ReadTxn, _: Stream, m: pb.Lookup) -> None:
-    footprint.find(txn, m.parent)
-    inode = reads.lookup(txn, m.parent, m.name)
-    if m.first_chunk and files_with_chunks(txn, m.parent, [inode]):
+def _lookup(txn: ReadTxn, _: Stream, message: pb.Lookup) -> None:
+    footprint.find(txn, message.parent)
+    inode = reads.lookup(txn, message.parent, message.name)
+    if message.first_chunk and files_with_chunks(txn, message.parent, [inode]):
         first_chunk(txn, inode)
 
 
-def _readdir(txn: WithSnapshots, stream: Stream, m: pb.ReadDir) -> None:
-    if m.HasField("from_name"):
-        name_order.page(txn, *reads.listable(txn, m.ino, ROOT), m.from_name, page_limit(stream, m), m.attrs)
+def _readdir(txn: WithSnapshots, stream: Stream, message: pb.ReadDir) -> None:
+    if message.HasField("from_name"):
+        name_order.page(
+            txn, *reads.listable(txn, message.ino, ROOT), message.from_name, page_limit(stream, message), message.attrs
+        )
         return
-    for entry in reads.readdir(txn, m.ino, m.after, page_limit(stream, m), m.attrs).entries:
-        if m.first_chunks and entry.inode is not None and entry.inode.is_reg:
+    for entry in reads.readdir(txn, message.ino, message.after, page_limit(stream, message), message.attrs).entries:
+        if message.first_chunks and entry.inode is not None and entry.inode.is_reg:
             first_chunk(txn, entry.inode)
 
 
-def _open(txn: ReadTxn, _: Stream, m: pb.Open) -> None:
-    inode = reads.getattr(txn, m.ino)
-    if m.want_slices and inode.is_reg:
-        reads.read_slices(txn, m.ino, 0, 1)
-    _above(txn, inode.parent)
+def _open(txn: ReadTxn, _: Stream, message: pb.Open) -> None:
+    inode = reads.getattr(txn, message.ino)
+    if message.want_slices and inode.is_reg:
+        reads.read_slices(txn, message.ino, 0, 1)
+    _read_ancestors(txn, inode.parent)
 
 
-def _acquire_lease(txn: ReadTxn, _: Stream, m: pb.AcquireLease) -> None:
-    records.collect(txn, reads.getattr(txn, m.ino), min(m.entries_max, footprint.WHOLE_ENTRIES_MAX), lambda _: True)
+def _acquire_lease(txn: ReadTxn, _: Stream, message: pb.AcquireLease) -> None:
+    records.collect(txn, reads.getattr(txn, message.ino), min(message.entries_max, footprint.WHOLE_ENTRIES_MAX), lambda _: True)
 
 
-def _load_entries(txn: ReadTxn, _: Stream, m: pb.LoadEntries) -> None:
-    records.load(txn, m.ino, m.name, min(m.entries_max, footprint.WHOLE_ENTRIES_MAX), lambda _: True)
-    if m.HasField("list_after"):
-        records.names_after(txn, m.ino, m.list_after)
+def _load_entries(txn: ReadTxn, _: Stream, message: pb.LoadEntries) -> None:
+    records.load(txn, message.ino, message.name, min(message.entries_max, footprint.WHOLE_ENTRIES_MAX), lambda _: True)
+    if message.HasField("list_after"):
+        records.names_after(txn, message.ino, message.list_after)
 
 
-def _note_reads(txn: ReadTxn, stream: Stream, m: pb.NoteReads) -> None:
-    UseMap(txn, stream.volume).unrecorded(m.used[: wire.READS_MAX], 0)
+def _note_reads(txn: ReadTxn, stream: Stream, message: pb.NoteReads) -> None:
+    UseMap(txn, stream.volume).unrecorded(message.used[: wire.READS_MAX], 0)
 
 
-def _change(kind: str, txn: ReadTxn, _: Stream, m: Any) -> None:
-    """The usual reads of a change. The applier prefetches any others, but then later changes and reads wait too."""
-    for parent, name in footprint.names(kind, m):
+def _change(kind: str, txn: ReadTxn, _: Stream, message: Any) -> None:
+    """Make the usual reads of a change. The applier prefetches any others, but that delays later changes and reads too."""
+    for parent, name in footprint.names(kind, message):
         txn.get(keys.dentry(parent, name[:NAME_MAX]))
-    named: list[int] = [entry.ino for entry in footprint.entries(txn, kind, m)]
-    for inode in footprint.find_all(txn, footprint.parents(kind, m) + footprint.inodes(kind, m) + named):
+    entry_inos: list[int] = [entry.ino for entry in footprint.entries(txn, kind, message)]
+    for inode in footprint.find_all(txn, footprint.parents(kind, message) + footprint.inodes(kind, message) + entry_inos):
         if inode.is_reg and inode.allocated:
             next(txn.scan(keys.chunks(inode.ino)), None)
-        _above(txn, inode.ino if inode.is_dir else inode.parent)
+        _read_ancestors(txn, inode.ino if inode.is_dir else inode.parent)
 
 
-_Row = Callable[[WithSnapshots, Stream, Any], object]
+_Probe = Callable[[WithSnapshots, Stream, Any], object]
 
-#: Other requests of the stream may overtake these.
-READS: Final[dict[str, _Row]] = {
+#: The probes of reads. While a read waits for its pages, other requests of its stream may overtake it.
+READS: Final[dict[str, _Probe]] = {
     "lookup": _lookup,
     "readdir": _readdir,
     "open": _open,
-    **dict.fromkeys(("getattr", "access", "statfs"), lambda txn, _, m: reads.getattr(txn, m.ino)),
-    "readlink": lambda txn, _, m: reads.readlink(txn, m.ino),
-    "read_slices": lambda txn, _, m: reads.read_slices(txn, m.ino, m.first_chunk, min(m.chunks, CHUNKS_MAX)),
-    "read_digests": lambda txn, _, m: digests.around(txn, reads.getattr(txn, m.ino).ino, m.chunk, m.slice),
-    "getxattr": lambda txn, _, m: reads.getxattr(txn, m.ino, m.name),
-    "listxattr": lambda txn, _, m: reads.listxattr(txn, m.ino),
-    "resolve": lambda txn, _, m: reads.resolve(txn, m.start, m.path[: wire.PATH_BYTES_MAX]),
+    **dict.fromkeys(("getattr", "access", "statfs"), lambda txn, _, message: reads.getattr(txn, message.ino)),
+    "readlink": lambda txn, _, message: reads.readlink(txn, message.ino),
+    "read_slices": lambda txn, _, message: reads.read_slices(
+        txn, message.ino, message.first_chunk, min(message.chunks, CHUNKS_MAX)
+    ),
+    "read_digests": lambda txn, _, message: digests.around(
+        txn, reads.getattr(txn, message.ino).ino, message.chunk, message.slice
+    ),
+    "getxattr": lambda txn, _, message: reads.getxattr(txn, message.ino, message.name),
+    "listxattr": lambda txn, _, message: reads.listxattr(txn, message.ino),
+    "resolve": lambda txn, _, message: reads.resolve(txn, message.start, message.path[: wire.PATH_BYTES_MAX]),
 }
-assert requests_with(Depends.INODE) <= READS.keys(), "without a row, a read would block the event loop on a cold page"
-_ROWS: Final[dict[str, _Row]] = {
+assert requests_with(Depends.INODE) <= READS.keys(), "without a probe, a read would block the event loop on a cold page"
+_PROBES: Final[dict[str, _Probe]] = {
     **{kind: partial(_change, kind) for kind in footprint.FIELDS},
     "acquire_lease": _acquire_lease,
     "load_entries": _load_entries,
@@ -116,8 +123,8 @@ _ROWS: Final[dict[str, _Row]] = {
 
 def _read(stream: Stream, raw: bytes, txn: ReadTxn) -> None:
     request = wire.decode_request(raw)
-    if (kind := request.WhichOneof("op") or "") in _ROWS:
-        _ROWS[kind](WithSnapshots(txn), stream, getattr(request, kind))
+    if (kind := request.WhichOneof("op") or "") in _PROBES:
+        _PROBES[kind](WithSnapshots(txn), stream, getattr(request, kind))
 
 
 def _listing_of(stream: Stream, request: pb.Request) -> int:
@@ -131,47 +138,47 @@ class ColdRequests:
     def __init__(self, prefetcher: Prefetcher, txn: WithSnapshots) -> None:
         self.prefetcher: Final = prefetcher
         self._txn = txn
-        self._listed: dict[int, float] = {}  # hashes of listings that were in memory, and until when that counts
-        self._listing: dict[int, asyncio.Future[None]] = {}  # the prefetches of listings that are under way, by their hashes
+        self._resident_until_s: dict[int, float] = {}  # by hash of a listing: until when its pages are assumed to be in memory
+        self._listing_prefetches: dict[int, asyncio.Future[None]] = {}  # running prefetches, by hash of the listing
 
     def would_block(self, stream: Stream, request: pb.Request, kind: str) -> bool:
-        if (row := _ROWS.get(kind)) is None:
+        if (probe := _PROBES.get(kind)) is None:
             return False
 
         def read() -> None:
-            # Whether a request waits must tell nothing about names outside its grant.
+            # The delay of a request must not reveal anything about names outside its grant.
             if stream.guard is None or stream.guard.allows(request, kind):
-                row(self._txn, stream, getattr(request, kind))
+                probe(self._txn, stream, getattr(request, kind))
 
         if kind != "readdir":
             return self.prefetcher.would_block(read)
         # Thousands of mounts share one encoded page (listing_pages.py), so they must share this work too.
         listing = _listing_of(stream, request)
-        if time.monotonic() < self._listed.get(listing, 0):
+        if time.monotonic() < self._resident_until_s.get(listing, 0):
             return False
-        if listing in self._listing or self.prefetcher.would_block(read):
+        if listing in self._listing_prefetches or self.prefetcher.would_block(read):
             return True
-        self._note_listed(listing)
+        self._mark_resident(listing)
         return False
 
-    def _note_listed(self, listing: int) -> None:
-        if len(self._listed) >= _LISTED_MAX:
-            self._listed.clear()
-        self._listed[listing] = time.monotonic() + KNOWN_S
+    def _mark_resident(self, listing: int) -> None:
+        if len(self._resident_until_s) >= _LISTED_MAX:
+            self._resident_until_s.clear()
+        self._resident_until_s[listing] = time.monotonic() + KNOWN_S
 
     def prefetch_read(self, stream: Stream, request: pb.Request, raw: bytes) -> asyncio.Future[None]:
-        """Like `prefetch`, for one of READS. Equal listings share one."""
+        """Prefetch the pages of one request whose kind is in READS. Identical listings share a prefetch."""
         if not request.HasField("readdir"):
             return self.prefetch(stream, [raw])
-        if (listing := _listing_of(stream, request)) not in self._listing:
-            self._listing[listing] = done = self.prefetch(stream, [raw])
-            done.add_done_callback(lambda _: self._prefetched(listing))
-        return self._listing[listing]
+        if (listing := _listing_of(stream, request)) not in self._listing_prefetches:
+            self._listing_prefetches[listing] = future = self.prefetch(stream, [raw])
+            future.add_done_callback(lambda _: self._prefetched(listing))
+        return self._listing_prefetches[listing]
 
     def _prefetched(self, listing: int) -> None:
-        del self._listing[listing]
-        self._note_listed(listing)
+        del self._listing_prefetches[listing]
+        self._mark_resident(listing)
 
     def prefetch(self, stream: Stream, requests: Sequence[bytes]) -> asyncio.Future[None]:
-        """Prefetch the pages that these requests need. `would_block` must have held for one of them."""
+        """Prefetch the pages that these requests need. `would_block` must have returned True for one of them."""
         return self.prefetcher.prefetch(stream.lane.share, [partial(_read, stream, raw) for raw in requests], stream)

@@ -20,7 +20,7 @@ from keelfs.protos import meta_pb2
 
 
 class Forwarder:
-    """Implements ServingRole. `requests` executes what stays here."""
+    """Implements ServingRole. `requests` executes the requests that are not forwarded."""
 
     is_full = False  # it queues no changes
 
@@ -76,10 +76,12 @@ class Forwarder:
     def route(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, requests: list[bytes]) -> None:
         """Forward a frame's requests or execute them here. A long frame takes several steps."""
         if (forwarded := self._forwarded.get(stream)) is not None:
-            if rest := requests[(count := wire.decodable_together(requests)) :]:
-                last = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, detach=frame.detach)
+            count = wire.decodable_together(requests)
+            if rest := requests[count:]:
+                # `detach` moves to the last part, or the session would close before its remaining requests arrive.
+                rest_frame = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, detach=frame.detach)
                 frame.detach = False
-                stream.lane.interrupt(partial(self.route, session, stream, last, rest))
+                stream.lane.interrupt(partial(self.route, session, stream, rest_frame, rest))
             requests = forwarded.pass_on(frame, requests[:count])
         if requests:
             self._requests.execute(session, stream, requests)

@@ -1,7 +1,7 @@
 """Holds back an answer that shows a change, until no other mount shows the state before it (invariant L12).
 
-Otherwise a program could see a marker, and tell a program on another mount, which then misses it. The answer is computed at
-once and waits as it is. Repeating the request instead would never end for a file that keeps changing.
+Otherwise a program could see a marker file and notify a program on another mount, which then fails to find the file. The answer
+is computed at once and held unchanged. Retrying the request instead would never finish for a file that keeps changing.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from keelfs.metaserver.session.acknowledgements import ATTRIBUTES, LISTING, Subj
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
 
-#: The reads whose answers may wait. `read_slices` must not: a read holds pages, which its mount may have to drop.
+#: The reads whose answers may wait. `read_slices` must not: a pending read holds pages that its mount may have to drop before
+#: it can acknowledge an invalidation.
 MAY_WAIT: Final = frozenset(("lookup", "getattr", "readdir", "open", "access", "getxattr", "listxattr", "resolve"))
-_HELD_BYTES: Final = 1024  # memory of an answer that waits, beyond its bytes
+_HELD_BYTES: Final = 1024  # the memory overhead of a held answer
 
 
 class PendingChanges(Protocol):
@@ -34,13 +35,15 @@ class PendingChanges(Protocol):
 
 
 def subjects_of(message: Any, response: meta_pb2.Response) -> list[Subject]:
-    """What an answer may reveal. `message`: a read, or an operation that has changed nothing."""
+    """Return the subjects whose state an answer may reveal. `message` is a read, or an operation that changed nothing."""
     subjects = [(int.from_bytes(response.attr[:8], "little"), ATTRIBUTES)] if response.attr else []
     if ino := getattr(message, "ino", 0):
         subjects.append((ino, LISTING if isinstance(message, meta_pb2.ReadDir) else ATTRIBUTES))
-    for parent, name in (("parent", "name"), ("parent2", "name2")):
-        if (directory := getattr(message, parent, 0)) and b"/" not in (entry := getattr(message, name, b"")[: NAME_MAX + 1]):
-            subjects.append((directory, entry))
+    for parent_field, name_field in (("parent", "name"), ("parent2", "name2")):
+        if directory := getattr(message, parent_field, 0):
+            name = getattr(message, name_field, b"")[: NAME_MAX + 1]
+            if b"/" not in name:  # a name with a slash could pose as a special subject, such as ATTRIBUTES
+                subjects.append((directory, name))
     return subjects
 
 
@@ -57,7 +60,7 @@ def hold_last_answer(changes: PendingChanges, txn: ReadTxn, stream: Stream, mess
 
 
 def _names_other_volume(txn: ReadTxn, stream: Stream, subjects: list[Subject]) -> bool:
-    """Whether a refused request names an inode of another volume, about which even a delay must tell nothing."""
+    """Whether a refused request names an inode of another volume. Holding its answer would reveal activity there."""
     try:
         return any(inode.volume != stream.volume for inode in footprint.find_all(txn, [ino for ino, _ in subjects]))
     except CorruptState:

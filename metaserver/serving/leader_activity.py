@@ -1,8 +1,8 @@
 """What the leader counts: the durations of its requests, the reports of mounts, and busy directories.
 
-Everything is added up when it arrives: for the node's metrics (totals.py), and in a sliding window for each volume. So no
-question has to go through the histograms of all sessions. Requests are timed by sampling, from the arrival of their frame
-until their answer is handed to the connection.
+Values are aggregated as they arrive: for the node's metrics (totals.py), and in a sliding window for each volume. So no query
+has to scan the histograms of all sessions. A sample of the requests is timed, from the arrival of their frame until their
+answer is handed to the connection.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from keelfs.protocol import wire
 from keelfs.protos.activity_pb2 import Period
 from keelfs.protos.latency import Durations, quantile_s
 
-ALL: Final = 0  # in place of a volume's number
-#: Reports are read at most this often for one session, and for those of one identity. The next has what a skipped one had.
+ALL: Final = 0  # used in place of a volume's number, for the sum over all volumes
+#: Rate limits for reading reports: per session, and per identity. A skipped report's counts are included in the next one.
 REPORT_GAP_S: Final = 0.5
 REPORTS_PER_S: Final = 1000
-_TIMED_MAX: Final = 256  # requests of one stream at a time
+_TIMED_MAX: Final = 256  # how many requests of one stream are timed at once
 _SET_ASIDE_MAX: Final = 500
 _SLOTS: Final = int(WINDOW_S / SLOT_S) + 1
-_PERIOD_S: Final = _SLOTS * SLOT_S  # of the timeline: one full window
+_PERIOD_S: Final = _SLOTS * SLOT_S  # each period of the timeline covers one full window
 TIMELINE_S: Final = 3600
 
 
 class ProcessLoad(NamedTuple):
-    """The leader process's load: seconds, the CPU time in them, the syncs of its log, and their time."""
+    """The leader process's load over `span_s` seconds: its CPU time, and the number and total duration of its log syncs."""
 
     span_s: float
     cpu_s: float
@@ -62,7 +62,7 @@ class LeaderActivity:
         self._clock = resources.clock
         self._sampler = Sampler()
         self._slots = deque([self._new_slot()], _SLOTS)
-        self._periods: deque[tuple[float, Period]] = deque(maxlen=int(TIMELINE_S / _PERIOD_S))  # with their ends
+        self._periods: deque[tuple[float, Period]] = deque(maxlen=int(TIMELINE_S / _PERIOD_S))  # with end times
         self.set_aside: Final[deque[tuple[str, str, str]]] = deque(maxlen=_SET_ASIDE_MAX)  # client, path, place
         self.directories: Final = Directories(resources.store, _SLOTS)
 
@@ -86,37 +86,46 @@ class LeaderActivity:
 
     # --- counting ---
 
-    def time_some(self, stream: Stream, requests: Sequence[bytes], arrived_s: float) -> None:
+    def sample_requests(self, stream: Stream, requests: Sequence[bytes], arrived_s: float) -> None:
         """Choose the requests of a frame that are timed."""
-        for at, weight in self._sampler.pick(len(requests)):
-            request_id, kind = wire.identify(requests[at])
+        for position, weight in self._sampler.pick(len(requests)):
+            request_id, kind = wire.identify(requests[position])
             if kind and len(stream.timed) < _TIMED_MAX:
                 stream.timed[request_id] = partial(self._answered, stream.volume, kind, arrived_s, weight)
 
     def _answered(self, volume: int, kind: str, arrived_s: float, weight: int) -> None:
-        seconds, tallies, key = self._clock() - arrived_s, self._slots[-1].tallies, (LEADER, kind)
+        seconds = self._clock() - arrived_s
+        tallies = self._slots[-1].tallies
+        key = (LEADER, kind)
         for durations in (self._totals.requests[kind], tallies[volume].durations[key], tallies[ALL].durations[key]):
             durations.observe(seconds, weight)
 
     def take_report(self, session: LiveSession, raw: bytes, streams: int, *, is_last: bool) -> None:
-        """Add a mount's report to the totals, unless it comes too soon. `streams`: how many its identity has."""
-        now_s, gap_s = session.last_contact_s, min(max(REPORT_GAP_S, streams / REPORTS_PER_S), WINDOW_S - SLOT_S / 2)
+        """Add a mount's report to the totals, unless it comes too soon. `streams` is the number of its identity's streams."""
+        now_s = session.last_contact_s
+        gap_s = min(max(REPORT_GAP_S, streams / REPORTS_PER_S), WINDOW_S - SLOT_S / 2)
         if not is_last and not session.reports.is_due(now_s, gap_s):
             return
-        named = set(session.reports.set_aside)
-        grown = session.reports.take(raw, now_s)
-        self.set_aside.extend([(session.client, *one) for one in session.reports.set_aside[::-1] if one not in named])
-        if grown is None:
+        already_reported = set(session.reports.set_aside)
+        delta = session.reports.take(raw, now_s)
+        self.set_aside.extend(
+            [(session.client, *file) for file in session.reports.set_aside[::-1] if file not in already_reported]
+        )
+        if delta is None:
             self._totals.reports_ignored += 1
             return
-        tallies, label = self._slots[-1].tallies, self._totals.label(self._resources.store, session.volume)
+        tallies = self._slots[-1].tallies
+        label = self._totals.label(self._resources.store, session.volume)
         for tally in (self._totals.mounts[label], tallies[session.volume], tallies[ALL]):
-            tally.add(grown)
+            tally.add(delta)
 
     # --- the window ---
 
     def cpu_share(self) -> float:
-        """The recent share of a core. A leadership counts as at least 5 s long, so that its start does not look like load."""
+        """Return the recent CPU use, as a fraction of one core.
+
+        It is averaged over at least 5 s, so that the start of a leadership does not look like load.
+        """
         recent = self.load()
         return recent.cpu_s / max(recent.span_s, 5.0)
 
@@ -127,26 +136,26 @@ class LeaderActivity:
 
     def recent(self, volume: int) -> Tally:
         """The tally of the current window for one volume, or for ALL."""
-        found = Tally()
+        total = Tally()
         for slot in self._slots:
             if volume in slot.tallies:
-                found.add(slot.tallies[volume])
-        return found
+                total.add(slot.tallies[volume])
+        return total
 
     async def requests(self) -> Counter[int]:
         """The number of requests in the current window, by volume and for ALL."""
-        found = Counter[int]()
+        counts = Counter[int]()
         async for volume, tally in paced([pair for slot in self._slots for pair in slot.tallies.items()]):
-            found[volume] += sum([sum(one.counts) for one in tally.durations_of(LEADER).values()])
-        return found
+            counts[volume] += sum([sum(durations.counts) for durations in tally.durations_of(LEADER).values()])
+        return counts
 
     def timeline(self) -> list[Period]:
         """The recent periods, oldest first, up to the present window. Empty if nothing is counted."""
-        now_s, found = self._clock(), []
+        now_s, periods = self._clock(), []
         for end_s, period in (*self._periods, (now_s, self._period())) if self.is_on else ():
             period.age_s = now_s - end_s
-            found.append(period)
-        return [one for one in found if one.age_s <= TIMELINE_S]
+            periods.append(period)
+        return [period for period in periods if period.age_s <= TIMELINE_S]
 
     def _period(self) -> Period:
         recent, span_s = self.recent(ALL), self.load().span_s

@@ -1,8 +1,9 @@
 """Checks the list of open files that a client sends when it resumes its session.
 
-An open file stays usable outside the grant's subtree, so a false entry would be a way out. The leader that saw the file being
-opened knows the truth. A new leader accepts a file that is inside, or was removed from there during the session: the client
-could have opened it. So a file that was renamed out of the subtree while it was open is gone after a failover.
+An open file stays usable outside the grant's subtree, so a false entry would let a client escape its grant. The leader that
+handled the open checks the entry against its own table. A new leader accepts any file that the client could have opened: one
+that is inside the subtree, or was removed from it during the session. So a file that was renamed out of the subtree while it
+was open becomes inaccessible after a failover.
 """
 
 from __future__ import annotations
@@ -28,27 +29,31 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.turns import Share
 
 _STEP: Final = 1024  # records between two pauses: a few milliseconds
-_LEVELS_MAX: Final = 64  # of removed directories above a removed file
+_LEVELS_MAX: Final = 64  # how many removed directories above a removed file are followed
 
 
 async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, listed: Sequence[int], share: Share) -> set[int]:
-    """Those of the listed inodes that the session can have open. Yields to other clients at intervals."""
-    check = _ListedFiles(guard, session, set(listed)) if guard is not None else None
-    found = set()
+    """Return the listed inodes that the session may legitimately have open. Yields to other clients at intervals."""
+    checker = _ListedFiles(guard, session, set(listed)) if guard is not None else None
+    valid_inos = set()
     async for ino in share.paced(listed):
-        with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
+        with contextlib.suppress(CorruptState):  # a damaged volume is read-only anyway
             inode = footprint.find(txn, ino)
             if inode is None:
-                # The file may still be in the journal, and CreateFile opens nothing.
+                # The file may exist only in the mount's journal. Its CreateFile will not open it, so it must be held from now
+                # on.
                 if inode_creation.is_allocated(txn, session.id, ino):
-                    found.add(ino)
-            elif inode.volume == session.volume and (check is None or await check.is_valid(inode)):
-                found.add(ino)
-    return found
+                    valid_inos.add(ino)
+            elif inode.volume == session.volume and (checker is None or await checker.is_valid(inode)):
+                valid_inos.add(ino)
+    return valid_inos
 
 
 def may_reopen(txn: ReadTxn, session: LiveSession, op: Op, ino: int) -> bool:
-    """Whether a create that was sent again, or under an earlier grant, may open its file. It may be outside by now."""
+    """Whether a create that was resent, or sent under an earlier grant, may open its file.
+
+    The file may have left the grant's subtree since it was created.
+    """
     try:
         inode = footprint.find(txn, ino)
         if inode is None or session.permit is None:
@@ -61,7 +66,7 @@ def may_reopen(txn: ReadTxn, session: LiveSession, op: Op, ino: int) -> bool:
         if not isinstance(op, Create) or not subtree.may_enter(op.parent) or not reads.is_removed(txn, inode):
             return False
         return directory.find(txn, inode.parent, trash.label_of(op.parent, ino, op.name)) is not None
-    except CorruptState:  # an observer asks, and must not fail
+    except CorruptState:  # the caller is an observer, which must not fail
         return False
 
 
@@ -71,7 +76,7 @@ def _was_orphaned_inside(txn: ReadTxn, subtree: Subtree, inode: Inode) -> bool:
         removal = budgets.find(txn, inode.ino)
         return removal is not None and keys.tree(subtree.top) in removal.accounts and subtree.owns(inode)
     inside = footprint.find_all(txn, list(above[: above.index(subtree.top) + 1]))
-    return all(subtree.permits(one, EXEC) for one in inside)
+    return all(subtree.permits(ancestor, EXEC) for ancestor in inside)
 
 
 class _ListedFiles:
@@ -83,7 +88,7 @@ class _ListedFiles:
         self._txn = guard.txn
         self._subtree = guard.subtree
         self._candidates = listed
-        self._listed: set[int] = set()  # directories of the trash
+        self._scanned: set[int] = set()  # the trash directories whose origins were read
         self._origins: dict[int, int] = {}  # inode in one of them -> its former directory
 
     async def is_valid(self, inode: Inode) -> bool:
@@ -108,7 +113,7 @@ class _ListedFiles:
             if parent is not None and parent.flags & TRASH:
                 if inode.version < self._session.opened_index:
                     return False
-                await self._list(parent.ino)
+                await self._read_origins(parent.ino)
                 parent = footprint.find(self._txn, self._origins.get(inode.ino, 0))
             if parent is None or not self._subtree.permits(parent, EXEC):
                 return False
@@ -117,13 +122,15 @@ class _ListedFiles:
             inode = parent
         return False
 
-    async def _list(self, place: int) -> None:
-        """Read the origins in a directory of the trash, once. Only the names there record them."""
-        if place in self._listed:
+    async def _read_origins(self, trash_directory: int) -> None:
+        """Record the former directories of the entries of a trash directory, once. They are stored only in the
+        entries' names.
+        """
+        if trash_directory in self._scanned:
             return
-        self._listed.add(place)
+        self._scanned.add(trash_directory)
         after = b""
-        while page := list(islice(self._txn.scan(keys.listings(place), after), _STEP)):
+        while page := list(islice(self._txn.scan(keys.listings(trash_directory), after), _STEP)):
             for ino, kind, label in [codec.decode_listing(value) for _, value in page]:
                 if kind == DIRECTORY_TYPE or ino in self._candidates:
                     with contextlib.suppress(ValueError):  # the name is damaged

@@ -1,8 +1,8 @@
-"""Keeps encoded pages of listings, so that thousands of mounts that read one directory share the work.
+"""Caches encoded pages of listings, so that thousands of mounts that read one directory share the work.
 
-A page is kept when it is asked for a second time, and dropped when the store writes a key that it was made from. So it always
-equals what a read of the state would return, whichever operation has changed the state. Callers check permissions first: a page
-depends on no user.
+A page is cached when it is requested a second time, and dropped when the store writes a key that it was built from. So it
+always equals what a read of the state would return, whichever operation has changed the state. Pages are shared by all users,
+so callers must check permissions first.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from keelfs.metaserver.store.overlay import GROUP_BYTES
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2, packed_entries
 
-#: Returns those of some entries whose attributes this node does not know for certain.
+#: Given the inode numbers of entries, returns those whose attributes may be stale on this node.
 _Hidden = Callable[[frozenset[int]], frozenset[int]]
 
 ENTRIES_MIN: Final = 32  # smaller pages are cheap to read again
 ENTRIES_MAX: Final = 1 << 17  # in all pages; each takes about 600 bytes
 PACKED_MAX: Final = 4096  # entries in one answer
 UNUSED_S: Final = 30.0
-#: Of `answer_with_chunks`: the largest file, and the bytes of first chunks at which a page ends.
+#: Limits of `answer_with_chunks`: the largest file whose first chunk is sent, and the total bytes of chunks in a page.
 SMALL_BYTES: Final = 16 << 20
 CHUNKS_BYTES_MAX: Final = 512 << 10
 _EXTENTS_MAX: Final = 4
 _INLINE_BYTES_MAX: Final = 64 << 10
-_ASKED_MAX: Final = 4096
+_REQUESTED_MAX: Final = 4096
 _ENTRY_BYTES: Final = 160  # without its name
 
 
 class PageKey(NamedTuple):
-    """The cache key of a page. `unlisted`: the name that listings of this directory leave out."""
+    """The cache key of a page. `unlisted` is the name that listings of this directory leave out."""
 
     ino: int
     after: int
@@ -47,11 +47,11 @@ class PageKey(NamedTuple):
     unlisted: bytes
 
 
-class _Read(NamedTuple):
-    """See `_Page`."""
+class _RawPage(NamedTuple):
+    """A page as it was read from the state, before encoding. `uncovered` and `hidden` are as in `_Page`."""
 
     page: reads.Page
-    apart: frozenset[int]
+    uncovered: frozenset[int]
     hidden: frozenset[int]
 
 
@@ -59,12 +59,12 @@ class _Read(NamedTuple):
 class _Page:
     encoded: bytes  # a Response with only `entries`
     count: int
-    last: int  # cookie
+    last: int  # the cookie of the last entry
     eof: bool
-    apart: frozenset[int]  # the entries that a lease on the directory does not cover: directories, and files with several names
-    hidden: frozenset[int]  # those of them that have no attributes
-    linked: list[int]  # see `_add_entries`
-    sources: frozenset[bytes]  # the groups of keys that it was made from
+    uncovered: frozenset[int]  # entries outside a lease on the directory: subdirectories, and files with several names
+    hidden: frozenset[int]  # the subset of `uncovered` that is sent without attributes
+    linked: list[int]  # the inodes that need a watch of their own
+    sources: frozenset[bytes]  # the key groups that the page was built from
 
     @cached_property
     def packed(self) -> bytes:
@@ -81,7 +81,7 @@ def files_with_chunks(txn: ReadTxn, directory: int, inodes: Iterable[Inode | Non
 
 
 def first_chunk(txn: ReadTxn, file: Inode) -> bytes:
-    """The encoded first chunk of a file. Empty if it is large or damaged: an Open then gets it, or reports the damage."""
+    """Return a file's encoded first chunk, or b"" if it is large or damaged. An Open then fetches it or reports the damage."""
     try:
         slices = reads.first_chunk(txn, file, _EXTENTS_MAX, _INLINE_BYTES_MAX)
     except CorruptState:
@@ -94,12 +94,15 @@ def first_chunk(txn: ReadTxn, file: Inode) -> bytes:
 
 
 def _add_entries(
-    response: meta_pb2.Response, read: reads.Page, hidden: frozenset[int], chunks: Mapping[int, bytes] = {}
+    response: meta_pb2.Response, page: reads.Page, hidden: frozenset[int], chunks: Mapping[int, bytes] = {}
 ) -> list[int]:
-    """Encode entries, without the attributes of `hidden`. Returns those that a watch on the directory does not cover."""
-    add, ino = response.entries.add, read.directory.ino
+    """Add a page's entries to `response`, omitting the attributes of the `hidden` inodes.
+
+    Returns the inodes that a watch on the directory does not cover.
+    """
+    add, ino = response.entries.add, page.directory.ino
     linked: list[int] = []
-    for name, cookie, dentry, inode in read.entries:
+    for name, cookie, dentry, inode in page.entries:
         if inode is None or dentry.ino in hidden:  # the client asks for the attributes if it needs them
             add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type)
             continue
@@ -112,28 +115,29 @@ def _add_entries(
 
 
 def add_page(response: meta_pb2.Response, page: reads.Page, hidden_among: _Hidden) -> tuple[list[int], int]:
-    """Like `ListingPages.answer`, for a page that is not to be kept."""
+    """Add a page to `response` without caching it. Returns the same as `ListingPages.answer`."""
     return _add(response, _with_hidden(page, hidden_among))
 
 
-def _add(response: meta_pb2.Response, read: _Read) -> tuple[list[int], int]:
-    response.eof, size = read.page.eof, sum([len(one.name) + _ENTRY_BYTES for one in read.page.entries])
-    return _add_entries(response, read.page, read.hidden), size
+def _add(response: meta_pb2.Response, raw_page: _RawPage) -> tuple[list[int], int]:
+    response.eof = raw_page.page.eof
+    size = sum([len(entry.name) + _ENTRY_BYTES for entry in raw_page.page.entries])
+    return _add_entries(response, raw_page.page, raw_page.hidden), size
 
 
-def _with_hidden(page: reads.Page, hidden_among: _Hidden) -> _Read:
+def _with_hidden(page: reads.Page, hidden_among: _Hidden) -> _RawPage:
     ino = page.directory.ino
-    apart = frozenset([one.ino for _, _, _, one in page.entries if one and (one.is_dir or one.parent != ino)])
-    return _Read(page, apart, hidden_among(apart))
+    uncovered = frozenset([inode.ino for _, _, _, inode in page.entries if inode and (inode.is_dir or inode.parent != ino)])
+    return _RawPage(page, uncovered, hidden_among(uncovered))
 
 
-def _encode(read: reads.Page, apart: frozenset[int], hidden: frozenset[int]) -> _Page:
-    response, entries = meta_pb2.Response(), read.entries
-    linked = _add_entries(response, read, hidden)
-    sources = frozenset([keys.listings(read.directory.ino), *[keys.inode(dentry.ino) for _, _, dentry, _ in entries]])
-    if not namespace.is_live(read.directory.ino):  # a snapshot never changes, but another one may get its slot
-        sources |= {keys.snapshot(read.directory.volume, namespace.split(read.directory.ino)[0])}
-    return _Page(response.SerializeToString(), len(entries), entries[-1].cookie, read.eof, apart, hidden, linked, sources)
+def _encode(page: reads.Page, uncovered: frozenset[int], hidden: frozenset[int]) -> _Page:
+    response, entries = meta_pb2.Response(), page.entries
+    linked = _add_entries(response, page, hidden)
+    sources = frozenset([keys.listings(page.directory.ino), *[keys.inode(dentry.ino) for _, _, dentry, _ in entries]])
+    if not namespace.is_live(page.directory.ino):  # a snapshot never changes, but another one may get its slot
+        sources |= {keys.snapshot(page.directory.volume, namespace.split(page.directory.ino)[0])}
+    return _Page(response.SerializeToString(), len(entries), entries[-1].cookie, page.eof, uncovered, hidden, linked, sources)
 
 
 class ListingPages:
@@ -143,7 +147,7 @@ class ListingPages:
         self._txn = txn
         self._pages: dict[PageKey, _Page] = {}  # the oldest first
         self._by_source: dict[bytes, set[PageKey]] = {}
-        self._asked: set[PageKey] = set()  # lately
+        self._requested: set[PageKey] = set()  # the pages that were requested recently
         self._entries = 0
 
     def __len__(self) -> int:
@@ -154,67 +158,76 @@ class ListingPages:
     ) -> tuple[list[int], int]:
         """Add entries and `eof` to an answer. Returns the inodes that need a watch of their own, and about how many bytes
         were added. Raises what `reads.readdir` raises."""
-        page = self._kept(key, hidden_among)
-        was_kept = page is not None
+        page = self._cached(key, hidden_among)
+        may_read_ahead = page is not None
         if page is None:
-            read = self._read(key, hidden_among)
-            if len(read.page.entries) < ENTRIES_MIN or namespace.is_list(key.ino) or not self._is_asked_again(key):
-                return _add(response, read)
-            self._keep(key, page := _encode(*read))
+            raw_page = self._read(key, hidden_among)
+            if len(raw_page.page.entries) < ENTRIES_MIN or namespace.is_list(key.ino) or not self._is_repeated_request(key):
+                return _add(response, raw_page)
+            page = _encode(*raw_page)
+            self._insert(key, page)
         if not packed_limit:
             response.MergeFromString(page.encoded)
             response.eof = page.eof
             return page.linked, len(page.encoded)
         pages, remaining = [page], min(packed_limit, PACKED_MAX) - page.count
         while not pages[-1].eof and remaining >= key.limit:
-            following = key._replace(after=pages[-1].last)
-            page = self._kept(following, hidden_among)
-            if page is None and was_kept:  # mounts that read in step never find the next page kept; one read for each request
-                was_kept = False
-                if len((read := self._read(following, hidden_among)).page.entries) >= ENTRIES_MIN:
-                    self._keep(following, page := _encode(*read))
+            next_key = key._replace(after=pages[-1].last)
+            page = self._cached(next_key, hidden_among)
+            # Mounts that list in lockstep would never find the next page cached, so each request may read one page.
+            if page is None and may_read_ahead:
+                may_read_ahead = False
+                raw_page = self._read(next_key, hidden_among)
+                if len(raw_page.page.entries) >= ENTRIES_MIN:
+                    page = _encode(*raw_page)
+                    self._insert(next_key, page)
             if page is None:
                 break
             pages.append(page)
             remaining -= page.count
-        response.packed_entries.extend([one.packed for one in pages])
+        response.packed_entries.extend([page.packed for page in pages])
         response.eof = pages[-1].eof
-        return [ino for one in pages for ino in one.linked], sum([len(one.packed) for one in pages])
+        return [ino for page in pages for ino in page.linked], sum([len(page.packed) for page in pages])
 
     def answer_with_chunks(self, response: meta_pb2.Response, key: PageKey, hidden_among: _Hidden) -> tuple[list[int], int]:
-        """Like `answer`, with `first_chunk` for small files. The session must be allowed to read all of them. Keeps no page."""
+        """Like `answer`, but add `first_chunk` for small files, and bypass the cache.
+
+        The session must be allowed to read all these files.
+        """
         page, _, hidden = self._read(key, hidden_among)
         chunks, size = dict[int, bytes](), 0
         for file in files_with_chunks(self._txn, key.ino, [entry.inode for entry in page.entries]):
             if size >= CHUNKS_BYTES_MAX:
-                count = next(at for at, one in enumerate(page.entries) if one.inode is file)
+                count = next(position for position, entry in enumerate(page.entries) if entry.inode is file)
                 page = page._replace(entries=page.entries[:count], eof=False)
                 break
             chunks[file.ino] = chunk = first_chunk(self._txn, file)
             size += len(chunk)
         response.eof = page.eof
-        return _add_entries(response, page, hidden, chunks), size + sum([len(one.name) + _ENTRY_BYTES for one in page.entries])
+        return _add_entries(response, page, hidden, chunks), size + sum(
+            [len(entry.name) + _ENTRY_BYTES for entry in page.entries]
+        )
 
-    def _read(self, key: PageKey, hidden_among: _Hidden) -> _Read:
+    def _read(self, key: PageKey, hidden_among: _Hidden) -> _RawPage:
         return _with_hidden(reads.readdir(self._txn, key.ino, key.after, key.limit, key.attrs), hidden_among)
 
-    def _kept(self, key: PageKey, hidden_among: _Hidden) -> _Page | None:
+    def _cached(self, key: PageKey, hidden_among: _Hidden) -> _Page | None:
         page = self._pages.get(key)
-        if page is None or (page.apart and page.hidden != hidden_among(page.apart)):
+        if page is None or (page.uncovered and page.hidden != hidden_among(page.uncovered)):
             return None
-        self._asked.add(key)
+        self._requested.add(key)
         return page
 
-    def _is_asked_again(self, key: PageKey) -> bool:
-        is_again = key in self._asked
-        if len(self._asked) >= _ASKED_MAX + len(self._pages):
-            self._asked.clear()
-        self._asked.add(key)
-        return is_again
+    def _is_repeated_request(self, key: PageKey) -> bool:
+        is_repeated = key in self._requested
+        if len(self._requested) >= _REQUESTED_MAX + len(self._pages):
+            self._requested.clear()
+        self._requested.add(key)
+        return is_repeated
 
-    def _keep(self, key: PageKey, page: _Page) -> None:
+    def _insert(self, key: PageKey, page: _Page) -> None:
         self._drop(key)
-        self._asked.add(key)
+        self._requested.add(key)
         self._pages[key] = page
         self._entries += page.count
         for source in page.sources:
@@ -226,21 +239,21 @@ class ListingPages:
         """Drop the pages that an entry's writes affect. `trace` has the written keys, and also their values."""
         if not self._pages:
             return
-        for source in self._by_source.keys() & {one[:GROUP_BYTES] for one in trace}:
+        for source in self._by_source.keys() & {key_or_value[:GROUP_BYTES] for key_or_value in trace}:
             for key in tuple(self._by_source.get(source, ())):
                 self._drop(key)
 
     def drop_unused(self) -> None:
         """Drop the pages that were not asked for since the last call."""
-        for key in self._pages.keys() - self._asked:
+        for key in self._pages.keys() - self._requested:
             self._drop(key)
-        self._asked.clear()
+        self._requested.clear()
 
     def _drop(self, key: PageKey) -> None:
         page = self._pages.pop(key, None)
         if page is None:
             return
-        self._asked.discard(key)  # a page that keeps changing is then kept every other time at most
+        self._requested.discard(key)  # so a page that keeps changing is cached on every second request at most
         self._entries -= page.count
         for source in page.sources:
             self._by_source[source].remove(key)

@@ -1,4 +1,4 @@
-"""Detects that the state has gone back under a client that resumes its session.
+"""Detects that a resuming client has seen changes that the state has lost in a rollback.
 
 A restore or a recovery closes all sessions. But a promoted mirror, or an old copy of a server's disk, has sessions that lack
 their last changes. Their clients would write after data that is gone, and trust locks and numbers that the state never gave
@@ -21,16 +21,17 @@ from keelfs.protos.session_limits import EVIDENCE_MAX
 
 def has_gone_back(txn: ReadTxn, attach: Attach, guard: Guard | None) -> bool:
     """Whether the state lacks a change that the client has made, or has seen in an open file."""
-    with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
-        if (session := reads.session(txn, attach.session)) is None:  # only this node has it, and it cannot write
+    with contextlib.suppress(CorruptState):  # a damaged volume is read-only anyway
+        if (session := reads.session(txn, attach.session)) is None:  # a local session, which cannot write
             return False
         for seq in attach.logged_seqs[:EVIDENCE_MAX]:
+            # The state keeps every result above `acked_seq`, so a missing result means that the change was lost.
             if seq > session.acked_seq and txn.get(keys.result(attach.session, seq)) is None:
                 return True
-        for seen in attach.seen_files[:EVIDENCE_MAX]:
-            inode = footprint.find(txn, seen.ino) if is_live(seen.ino) else None  # snapshots reuse their numbers
+        for seen_file in attach.seen_files[:EVIDENCE_MAX]:
+            inode = footprint.find(txn, seen_file.ino) if is_live(seen_file.ino) else None  # snapshots reuse their numbers
             if inode is None or inode.volume != session.volume or (guard is not None and not guard.may_read(inode)):
                 continue
-            if inode.version < seen.version >> VERSION_SHIFT:
+            if inode.version < seen_file.version >> VERSION_SHIFT:
                 return True
     return False

@@ -1,7 +1,7 @@
 """Answers read requests from the state: decode, query the core, encode, record what the client may cache.
 
-There is one row per operation. Answers are written directly into the next outgoing frame. A session can reach only inodes of
-its own volume; for any other number it gets ENOENT.
+There is one function per kind of read. Answers are written directly into the next outgoing frame. A session can reach only
+inodes of its own volume; for any other number it gets ENOENT.
 """
 
 from __future__ import annotations
@@ -50,15 +50,18 @@ from keelfs.protos import meta_pb2
 _log = get_logger(__name__)
 
 CHUNKS_MAX: Final = 64
-#: In one page of a listing. An entry of a snapshot takes several times as long to read as a live one.
+#: Limits on the entries in one page of a listing. An entry of a snapshot takes several times as long to read as a live one.
 _SNAPSHOT_ENTRIES_MAX: Final = 256
 _FIRST_CHUNKS_MAX: Final = 384
 _SNAPSHOT_FIRST_CHUNKS_MAX: Final = 128
 
 
 class Obstacles(Protocol):
-    """Knows where the state of this node may be out of date. At the leader, these are the directories that mounts hold
-    (lease/admission.py). At a proxy, they are all on which it has no shared lease (proxy/shared_leases.py)."""
+    """Defers the requests for which this node's state may be stale.
+
+    At the leader, it may be stale in the directories that mounts lease exclusively (lease/admission.py). At a proxy, it may be
+    stale in every directory on which the proxy has no shared lease (proxy/shared_leases.py).
+    """
 
     def concerns(self, stream: Stream) -> bool:
         """Whether any request of this stream may have to wait."""
@@ -66,15 +69,17 @@ class Obstacles(Protocol):
     def defers(
         self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
     ) -> bool:
-        """Whether the request has to wait. Then `again(reported)` is called later, and must ask again."""
+        """Return whether the request has to wait. If so, `again(reported)` is called later, and must repeat this check."""
 
     def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
-        """Those entries of a listing whose attributes it must omit."""
+        """Return the `inodes` whose attributes a listing must omit, because they may be stale."""
 
 
 class Authority:
-    """The part of the queries that takes a node which logs changes (leader/leader_role.py). These are the answers of any
-    other node: it removes nothing, and grants nothing."""
+    """The parts of queries that only a node which logs changes can perform (leader/leader_role.py).
+
+    The defaults apply to all other nodes, which remove nothing and grant nothing.
+    """
 
     def require_openable(self, inode: Inode) -> None:
         """Raise FsError if the inode is being removed."""
@@ -82,7 +87,7 @@ class Authority:
     def take_deletes(self, session: LiveSession, limit: int) -> list[reads.PendingDeletion]:
         return []
 
-    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
+    def reserve(self, session: LiveSession, inode: Inode, request: meta_pb2.ReserveQuota) -> tuple[int, int]:
         """Reserve quota for a session, as Reservations.reserve does. By default, none."""
         return 0, 0
 
@@ -98,7 +103,7 @@ class Authority:
         raise FsError(errno.EAGAIN, "this node grants no leases")
 
     def recall_leases(self, session: LiveSession) -> None:
-        """Have the session return all its leases."""
+        """Recall all leases of the session."""
 
     def clone_progress(self, session: LiveSession, seq: int) -> tuple[int, int]:
         return 0, 0
@@ -149,7 +154,7 @@ class Queries:
 
 
 def _require_own_subject(query: Queries, session: LiveSession, message: object) -> None:
-    """Raise ENOENT if a failed read names an inode of another volume, about which its error must tell nothing."""
+    """Raise ENOENT if a failed read names an inode of another volume. The original error could leak facts about that inode."""
     ino = getattr(message, "parent", 0) or getattr(message, "ino", 0)
     if ino and not _is_own(query, session, ino):
         raise gone(ino)
@@ -170,7 +175,7 @@ _VIRTUAL: Final[dict[bytes, Callable[[KeptAccount], bytes]]] = {
 }
 
 
-def _own(session: LiveSession, inode: Inode) -> Inode:
+def _require_own(session: LiveSession, inode: Inode) -> Inode:
     if inode.volume != session.volume:
         raise gone(inode.ino)
     return inode
@@ -183,9 +188,9 @@ def _is_own(query: Queries, session: LiveSession, ino: int) -> bool:
         return False
 
 
-def _shown(query: Queries, session: LiveSession, stream: Stream, ino: int) -> Inode:
+def _get_watched(query: Queries, session: LiveSession, stream: Stream, ino: int) -> Inode:
     """Get the inode and let the stream watch it."""
-    inode = _own(session, reads.getattr(query.txn, ino))
+    inode = _require_own(session, reads.getattr(query.txn, ino))
     query.interest.saw(stream, inode)
     return inode
 
@@ -202,102 +207,104 @@ def _hold(query: Queries, session: LiveSession, ino: int) -> None:
     query.open_files.add(session.id, ino)
 
 
-def _lookup(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int | None:
-    m = r.lookup
-    parent, name = m.parent, m.name
+def _lookup(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int | None:
+    message = request.lookup
+    parent, name = message.parent, message.name
     try:
-        inode = _own(session, reads.lookup(query.txn, parent, name, wire.decode_cred(m.cred)))
+        inode = _require_own(session, reads.lookup(query.txn, parent, name, wire.decode_cred(message.cred)))
     except FsError as error:
         if error.errno == errno.ENOENT and _is_own(query, session, parent):
+            # The mount caches the absence of the name, so it needs an invalidation when the name is created.
             query.interest.saw_name(stream, parent, name)
-            wire.encode_error(stream.frame, r.id, error)
+            wire.encode_error(stream.frame, request.id, error)
             return None
         raise
-    chunk = first_chunk(query.txn, inode) if m.first_chunk and files_with_chunks(query.txn, parent, [inode]) else b""
-    cookie = dentry.cookie if m.cookie and (dentry := find_entry(query.txn, parent, name)) else 0
-    if m.hold:
+    chunk = first_chunk(query.txn, inode) if message.first_chunk and files_with_chunks(query.txn, parent, [inode]) else b""
+    cookie = dentry.cookie if message.cookie and (dentry := find_entry(query.txn, parent, name)) else 0
+    if message.hold:
         _hold(query, session, inode.ino)
     query.interest.saw_name(stream, parent, name, inode)
-    stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), first_chunk=chunk, cookie=cookie)
+    stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode), first_chunk=chunk, cookie=cookie)
     return len(chunk) or None
 
 
-def _getattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    inode = _shown(query, session, stream, r.getattr.ino)
-    if r.getattr.own_watch:
+def _getattr(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    inode = _get_watched(query, session, stream, request.getattr.ino)
+    if request.getattr.own_watch:
         query.interest.watch_inode(stream, inode.ino)
-    stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode))
+    stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode))
 
 
-def _readlink(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    _shown(query, session, stream, r.readlink.ino)
-    stream.frame.responses.add(id=r.id, data=reads.readlink(query.txn, r.readlink.ino))
+def _readlink(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    _get_watched(query, session, stream, request.readlink.ino)
+    stream.frame.responses.add(id=request.id, data=reads.readlink(query.txn, request.readlink.ino))
     return 0
 
 
-def page_limit(stream: Stream, m: meta_pb2.ReadDir) -> int:
-    """The most entries that one page of this listing has."""
-    limit = min(m.limit or wire.READDIR_DEFAULT, stream.lane.share.allowance.entries)
-    if m.first_chunks and m.attrs:
-        return min(limit, _FIRST_CHUNKS_MAX if is_live(m.ino) else _SNAPSHOT_FIRST_CHUNKS_MAX)
-    return limit if is_live(m.ino) else min(limit, _SNAPSHOT_ENTRIES_MAX)
+def page_limit(stream: Stream, message: meta_pb2.ReadDir) -> int:
+    """Return the maximum number of entries in one page of this listing."""
+    limit = min(message.limit or wire.READDIR_DEFAULT, stream.lane.share.allowance.entries)
+    if message.first_chunks and message.attrs:
+        return min(limit, _FIRST_CHUNKS_MAX if is_live(message.ino) else _SNAPSHOT_FIRST_CHUNKS_MAX)
+    return limit if is_live(message.ino) else min(limit, _SNAPSHOT_ENTRIES_MAX)
 
 
-def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    m = r.readdir
-    directory, unlisted = reads.listable(query.txn, m.ino, wire.decode_cred(m.cred))
-    ino, interest = _own(session, directory).ino, query.interest
+def _readdir(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    message = request.readdir
+    directory, unlisted = reads.listable(query.txn, message.ino, wire.decode_cred(message.cred))
+    ino = _require_own(session, directory).ino
+    interest = query.interest
     interest.saw(stream, directory)
-    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory))
-    key = PageKey(ino, m.after, page_limit(stream, m), m.attrs, unlisted)
+    response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(directory))
+    key = PageKey(ino, message.after, page_limit(stream, message), message.attrs, unlisted)
     hidden_among = partial(query.obstacles.hidden_among, stream)
-    if m.HasField("from_name"):
-        page, response.next_name = name_order.page(query.txn, directory, unlisted, m.from_name, key.limit, m.attrs)
+    if message.HasField("from_name"):
+        page, response.next_name = name_order.page(query.txn, directory, unlisted, message.from_name, key.limit, message.attrs)
         linked, size = add_page(response, page, hidden_among)
-    elif m.first_chunks and m.attrs:
+    elif message.first_chunks and message.attrs:
         linked, size = query.pages.answer_with_chunks(response, key, hidden_among)
     else:
-        linked, size = query.pages.answer(response, key, m.packed_limit, hidden_among)
+        linked, size = query.pages.answer(response, key, message.packed_limit, hidden_among)
     interest.saw_listing(stream, ino, linked)
     return size
 
 
-def _open(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    m = r.open
-    inode = _own(session, reads.open_check(query.txn, m.ino, m.flags, wire.decode_cred(m.cred)))
+def _open(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    message = request.open
+    inode = _require_own(session, reads.open_check(query.txn, message.ino, message.flags, wire.decode_cred(message.cred)))
     is_read_only = query.txn.is_read_only(inode.ino)
-    if is_read_only and m.flags & (os.O_ACCMODE | os.O_TRUNC):
+    if is_read_only and message.flags & (os.O_ACCMODE | os.O_TRUNC):
         raise read_only.refusal()
     query.authority.require_openable(inode)
-    slices = reads.read_slices(query.txn, inode.ino, 0, 1) if m.want_slices and inode.is_reg else None
+    slices = reads.read_slices(query.txn, inode.ino, 0, 1) if message.want_slices and inode.is_reg else None
     _hold(query, session, inode.ino)
     query.open_files.opened_s.put(inode.ino, asyncio.get_running_loop().time())
     query.interest.saw_open(stream, inode)
     removed = not is_read_only and reads.is_removed(query.txn, inode)
-    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), removed=removed)
+    response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode), removed=removed)
     return 0 if slices is None else wire.encode_slices(response, slices)
 
 
-def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    m = r.read_slices
-    if not 1 <= m.chunks <= CHUNKS_MAX:
+def _read_slices(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    message = request.read_slices
+    if not 1 <= message.chunks <= CHUNKS_MAX:
         raise FsError(errno.EINVAL, f"1..{CHUNKS_MAX} chunks at a time")
-    slices = reads.read_slices(query.txn, m.ino, m.first_chunk, m.chunks)
-    inode = _own(session, slices.inode)
+    slices = reads.read_slices(query.txn, message.ino, message.first_chunk, message.chunks)
+    inode = _require_own(session, slices.inode)
     query.interest.saw(stream, inode)
-    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), chunk_count=slices.covered)
-    if m.owners:
+    response = stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode), chunk_count=slices.covered)
+    if message.owners:
         response.owners.update(reads.shared_slices(query.txn, slices))
         response.classes.update(reads.classes_of_slices(query.txn, slices))
     return wire.encode_slices(response, slices)
 
 
-def _read_digests(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    m = r.read_digests
-    inode = _own(session, reads.getattr(query.txn, m.ino))
-    found = digests.around(query.txn, inode.ino, m.chunk, m.slice)
-    stream.frame.responses.add(id=r.id, digests=found)
-    return 16 * len(found) + sum(map(len, found.values()))
+def _read_digests(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    message = request.read_digests
+    inode = _require_own(session, reads.getattr(query.txn, message.ino))
+    slice_digests = digests.around(query.txn, inode.ino, message.chunk, message.slice)
+    stream.frame.responses.add(id=request.id, digests=slice_digests)
+    return 16 * len(slice_digests) + sum(map(len, slice_digests.values()))
 
 
 def _own_protection(txn: WithSnapshots, directory: Inode, cred: Cred) -> list[protection.Loss]:
@@ -307,59 +314,61 @@ def _own_protection(txn: WithSnapshots, directory: Inode, cred: Cred) -> list[pr
     return barriers.own_protection(txn, reads.getattr(txn, directory.parent or directory.ino), directory, cred)
 
 
-def _getxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    m = r.getxattr
-    inode = _shown(query, session, stream, m.ino)
-    virtual = _VIRTUAL.get(m.name)
-    if m.name == new_data.ATTRIBUTE and inode.is_dir and not query.txn.is_read_only(inode.ino):
+def _getxattr(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    message = request.getxattr
+    inode = _get_watched(query, session, stream, message.ino)
+    virtual = _VIRTUAL.get(message.name)
+    if message.name == new_data.ATTRIBUTE and inode.is_dir and not query.txn.is_read_only(inode.ino):
         value = new_data.class_below(query.txn, inode).encode()
-    elif m.name == protection.ATTRIBUTE and inode.is_dir and inode.nlink:
-        value = protection.names_of(_own_protection(query.txn, inode, wire.decode_cred(m.cred))).encode()
+    elif message.name == protection.ATTRIBUTE and inode.is_dir and inode.nlink:
+        value = protection.names_of(_own_protection(query.txn, inode, wire.decode_cred(message.cred))).encode()
     elif virtual is None:
-        value = reads.getxattr(query.txn, m.ino, m.name, wire.decode_cred(m.cred))
+        value = reads.getxattr(query.txn, message.ino, message.name, wire.decode_cred(message.cred))
     elif inode.is_dir and inode.nlink:
-        require(query.txn, inode, READ, wire.decode_cred(m.cred))
+        require(query.txn, inode, READ, wire.decode_cred(message.cred))
         value = virtual(quotas.of_directory(query.txn, inode.ino))
     else:
         value = b""
     if virtual is not None and not value:
         raise FsError(errno.ENODATA, "the directory has no such account")
-    stream.frame.responses.add(id=r.id, data=value)
+    stream.frame.responses.add(id=request.id, data=value)
     return len(value)
 
 
-def _listxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    inode = _shown(query, session, stream, r.listxattr.ino)
-    names = b"".join([name + b"\0" for name in reads.listxattr(query.txn, r.listxattr.ino)])
-    stream.frame.responses.add(id=r.id, data=names, attr=wire.encode_attr(inode) if r.listxattr.with_attr else b"")
+def _listxattr(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    inode = _get_watched(query, session, stream, request.listxattr.ino)
+    names = b"".join([name + b"\0" for name in reads.listxattr(query.txn, request.listxattr.ino)])
+    stream.frame.responses.add(id=request.id, data=names, attr=wire.encode_attr(inode) if request.listxattr.with_attr else b"")
     return len(names)
 
 
-def _statfs(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    inode = _own(session, reads.getattr(query.txn, r.statfs.ino))
-    if query.txn.is_read_only(inode.ino):  # it has no limits of its own
+def _statfs(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    inode = _require_own(session, reads.getattr(query.txn, request.statfs.ino))
+    if query.txn.is_read_only(inode.ino):  # a snapshot has no limits of its own
         top = reads.volume(query.txn, inode.volume).root if stream.guard is None else stream.guard.subtree.top
         inode = reads.getattr(query.txn, top)
-    caller = r.statfs.uid, r.statfs.gid
+    caller = request.statfs.uid, request.statfs.gid
     size, inodes = quotas.gauges(query.txn, inode, *(caller if stream.guard is None else stream.guard.writes_as(*caller)))
-    made = stream.frame.responses.add(id=r.id).statfs
-    made.SetInParent()
-    made.bytes_total, made.bytes_used = size
-    made.inodes_total, made.inodes_used = inodes
+    statfs = stream.frame.responses.add(id=request.id).statfs
+    statfs.SetInParent()
+    statfs.bytes_total, statfs.bytes_used = size
+    statfs.inodes_total, statfs.inodes_used = inodes
 
 
-def _list_removed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    guard, m = stream.guard, r.list_removed
-    response = stream.frame.responses.add(id=r.id)
-    OwnTrash(query.txn, None if guard is None else guard.subtree).page(session.volume, m.after, m.cred.uid, response)
+def _list_removed(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    guard, message = stream.guard, request.list_removed
+    response = stream.frame.responses.add(id=request.id)
+    OwnTrash(query.txn, None if guard is None else guard.subtree).page(
+        session.volume, message.after, message.cred.uid, response
+    )
     return response.ByteSize()
 
 
-def _list_snapshots(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    m = getattr(r, kind := r.WhichOneof("op") or "")
-    _own(session, reads.getattr(query.txn, m.ino))
-    response = meta_pb2.Response(id=r.id)
-    snapshot_list.ANSWERS[kind](query.txn, stream.guard, m, response)
+def _list_snapshots(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    message = getattr(request, kind := request.WhichOneof("op") or "")
+    _require_own(session, reads.getattr(query.txn, message.ino))
+    response = meta_pb2.Response(id=request.id)
+    snapshot_list.ANSWERS[kind](query.txn, stream.guard, message, response)
     stream.frame.responses.append(response)
     return response.ByteSize()
 
@@ -367,120 +376,121 @@ def _list_snapshots(query: Queries, session: LiveSession, stream: Stream, r: met
 _measure_snapshot = _get_schedule = _list_snapshots
 
 
-def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    _own(session, reads.getattr(query.txn, r.list_changed.ino))
-    response = meta_pb2.Response(id=r.id)
-    snapshot_changes.page(query.txn, stream.guard, r.list_changed, response)
+def _list_changed(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    _require_own(session, reads.getattr(query.txn, request.list_changed.ino))
+    response = meta_pb2.Response(id=request.id)
+    snapshot_changes.page(query.txn, stream.guard, request.list_changed, response)
     stream.frame.responses.append(response)
     return response.ByteSize()
 
 
-def _take_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    taken = query.authority.take_deletes(session, r.take_deletes.limit)
-    response = stream.frame.responses.add(id=r.id)
-    for slice_ in taken:
+def _take_deletes(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> int:
+    deletions = query.authority.take_deletes(session, request.take_deletes.limit)
+    response = stream.frame.responses.add(id=request.id)
+    for slice_ in deletions:
         response.pending_deletions.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)
-    return 24 * len(taken)
+    return 24 * len(deletions)
 
 
-def _access(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    m = r.access
-    if m.mask & WRITE:
-        _require_writable(query, m.ino)
-    inode = _own(session, reads.access(query.txn, m.ino, m.mask, wire.decode_cred(m.cred)))
+def _access(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    message = request.access
+    if message.mask & WRITE:
+        _require_writable(query, message.ino)
+    inode = _require_own(session, reads.access(query.txn, message.ino, message.mask, wire.decode_cred(message.cred)))
     query.interest.saw(stream, inode)
-    stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode))
+    stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode))
 
 
-def _resolve(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    m = r.resolve
-    if len(m.path) > wire.PATH_BYTES_MAX:
+def _resolve(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    message = request.resolve
+    if len(message.path) > wire.PATH_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG)
-    _own(session, reads.getattr(query.txn, m.start))
-    inode = _own(session, reads.resolve(query.txn, m.start, m.path))
+    _require_own(session, reads.getattr(query.txn, message.start))
+    inode = _require_own(session, reads.resolve(query.txn, message.start, message.path))
     query.interest.saw(stream, inode)
-    stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode))
+    stream.frame.responses.add(id=request.id, attr=wire.encode_attr(inode))
 
 
-def _get_lock(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    m = r.get_lock
-    wanted = requested(session.id, m.owner, m.kind, m.type, m.first, m.last, 0)
-    inode = _own(session, reads.getattr(query.txn, m.ino))
-    found = reads.lock_in_the_way(query.txn, inode.ino, m.kind, wanted)
-    lock = stream.frame.responses.add(id=r.id).lock
-    if found is None:
+def _get_lock(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    message = request.get_lock
+    requested_lock = requested(session.id, message.owner, message.kind, message.type, message.first, message.last, 0)
+    inode = _require_own(session, reads.getattr(query.txn, message.ino))
+    conflict = reads.lock_in_the_way(query.txn, inode.ino, message.kind, requested_lock)
+    lock = stream.frame.responses.add(id=request.id).lock
+    if conflict is None:
         lock.type = F_UNLCK
     else:
-        lock.type, lock.first, lock.last, lock.pid, lock.session = found.type, found.first, found.last, found.pid, found.session
+        lock.type, lock.first, lock.last = conflict.type, conflict.first, conflict.last
+        lock.pid, lock.session = conflict.pid, conflict.session
 
 
-def _lock_wait(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    waits = reads.waits_for_lock(query.txn, session.id, r.lock_wait.seq)
-    stream.frame.responses.add(id=r.id, queued=waits)
+def _lock_wait(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    waits = reads.waits_for_lock(query.txn, session.id, request.lock_wait.seq)
+    stream.frame.responses.add(id=request.id, queued=waits)
 
 
-def _reserve_quota(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    m = r.reserve_quota
-    _require_writable(query, m.ino)
-    inode = _own(session, reads.getattr(query.txn, m.ino))
-    pool, granted = query.authority.reserve(session, inode, m)
-    stream.frame.responses.add(id=r.id, pool=pool, granted_bytes=granted)
+def _reserve_quota(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    message = request.reserve_quota
+    _require_writable(query, message.ino)
+    inode = _require_own(session, reads.getattr(query.txn, message.ino))
+    pool, granted = query.authority.reserve(session, inode, message)
+    stream.frame.responses.add(id=request.id, pool=pool, granted_bytes=granted)
 
 
-def _return_quota(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    query.authority.give_back(session, r.return_quota)
-    stream.frame.responses.add(id=r.id)
+def _return_quota(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    query.authority.give_back(session, request.return_quota)
+    stream.frame.responses.add(id=request.id)
 
 
-def _confirm(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    """Confirm that the state is current, which is known whenever reads are answered."""
-    stream.frame.responses.add(id=r.id)
+def _confirm(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    """Send an empty answer, which confirms that the state is current: a read gets this far only if it is."""
+    stream.frame.responses.add(id=request.id)
 
 
-def _acquire_lease(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    ino = getattr(r, r.WhichOneof("op") or "").ino
+def _acquire_lease(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    ino = getattr(request, request.WhichOneof("op") or "").ino
     _require_writable(query, ino)
-    query.authority.answer_lease(stream, r, _own(session, reads.getattr(query.txn, ino)))
+    query.authority.answer_lease(stream, request, _require_own(session, reads.getattr(query.txn, ino)))
 
 
 _load_entries = _rotate_lease = _acquire_lease
 
 
-def _reserve_headroom(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    query.authority.reserve_headroom(stream, r.reserve_headroom.owners)
-    stream.frame.responses.add(id=r.id)
+def _reserve_headroom(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    query.authority.reserve_headroom(stream, request.reserve_headroom.owners)
+    stream.frame.responses.add(id=request.id)
 
 
-def _clone_progress(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    done, total = query.authority.clone_progress(session, r.clone_progress.seq)
-    stream.frame.responses.add(id=r.id, names_copied=done, names_total=total)
+def _clone_progress(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    names_copied, total = query.authority.clone_progress(session, request.clone_progress.seq)
+    stream.frame.responses.add(id=request.id, names_copied=names_copied, names_total=total)
 
 
-def _join_group(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _join_group(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     assert session.permit is not None
     if stream.ending is None:  # otherwise the permit may be that of a newer stream
-        query.groups.join(stream, session.permit, r.join_group)
-        stream.frame.responses.add(id=r.id)
+        query.groups.join(stream, session.permit, request.join_group)
+        stream.frame.responses.add(id=request.id)
 
 
-def _admin_call(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _admin_call(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
     assert session.permit is not None
     if stream.ending is None:  # as in `_join_group`
-        query.admin_calls.answer(stream, session.permit, r)
+        query.admin_calls.answer(stream, session.permit, request)
 
 
-def _report_owner(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    query.stores.report(session, r.report_owner)
+def _report_owner(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    query.stores.report(session, request.report_owner)
     if query.stores.why_barred(session.volume, session.id):
         query.authority.recall_leases(session)
-    stream.frame.responses.add(id=r.id)
+    stream.frame.responses.add(id=request.id)
 
 
-def _object_request(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    query.objects.begin(stream, r, partial(query.damaged, session))
+def _object_request(query: Queries, session: LiveSession, stream: Stream, request: meta_pb2.Request) -> None:
+    query.objects.begin(stream, request, partial(query.damaged, session))
 
 
-#: The function for each read has its name, and returns the size of an answer that may be large.
+#: The handler of each kind of read is the function `_<kind>` above. It returns the size of its answer, if that may be large.
 #: requests.py answers `await_acknowledged`, which reads no state.
 QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Request], int | None]]] = {
     kind: _object_request if kind in object_requests.ANSWERS else globals()[f"_{kind}"]

@@ -18,19 +18,22 @@ def refusal() -> FsError:
 
 
 def may_concern(op: Op) -> bool:
-    """A quick test, which nearly every change fails."""
-    for one in steps_of(op):
-        numbers = getattr(one, "ino", 0) | getattr(one, "parent", 0) | getattr(one, "ino2", 0) | getattr(one, "parent2", 0)
-        if numbers >> INO_BITS or NAME in (getattr(one, "name", b""), getattr(one, "name2", b"")):
+    """Whether the operation may name `.snapshots` or an inode below it. This cheap filter rules out nearly all changes."""
+    for step in steps_of(op):
+        numbers = getattr(step, "ino", 0) | getattr(step, "parent", 0) | getattr(step, "ino2", 0) | getattr(step, "parent2", 0)
+        if numbers >> INO_BITS or NAME in (getattr(step, "name", b""), getattr(step, "name2", b"")):
             return True
     return False
 
 
 def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
-    """The result of a change; None if the core decides it. Raises FsError, CorruptState."""
+    """Return the result of a change that names a snapshot, or None if the state machine must decide.
+
+    Raises FsError for a refusal, and CorruptState.
+    """
 
     def is_read_only(ino: int) -> bool:
-        return txn.is_read_only(ino) and any(one.volume == volume for one in footprint.find_all(txn, [ino]))
+        return txn.is_read_only(ino) and any(inode.volume == volume for inode in footprint.find_all(txn, [ino]))
 
     if isinstance(op, Run):
         for step in filter(may_concern, op.steps):
@@ -50,7 +53,7 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
         if is_list(ino):
             raise FsError(errno.EINVAL, ".snapshots cannot be cloned; clone one of the snapshots in it")
         return None
-    if isinstance(op, SetLock) and op.type != F_WRLCK:  # no write lock can be in the way, so nothing has to be recorded
+    if isinstance(op, SetLock) and op.type != F_WRLCK:  # no write lock can conflict, so nothing has to be recorded
         return Result(inode=footprint.find(txn, ino))
     if isinstance(op, CopyRange):  # programs fall back to read(2) and write(2) after this error
         raise FsError(errno.EOPNOTSUPP, "the source is in a snapshot")

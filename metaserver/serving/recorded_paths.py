@@ -1,4 +1,4 @@
-"""Finds the snapshot that a client means by `DIRECTORY/.snapshots/NAME` when the directory is gone, or is another one now."""
+"""Resolves `DIRECTORY/.snapshots/NAME` by the snapshots' recorded paths, when the directory was removed or replaced."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ from keelfs.metaserver.session.turns import Share
 async def find(
     txn: ReadTxn, volume: int, path: bytes, accepts: Callable[[Snapshot], bool], share: Share
 ) -> tuple[Snapshot, int] | None:
-    """The newest accepted snapshot whose record fits the beginning of a path, and how many names that are."""
+    """Find the newest snapshot that `accepts` allows and whose recorded path and name match the beginning of `path`.
+
+    Returns the snapshot and the number of path components that matched, or None.
+    """
     names = components(path)
     if namespace.NAME not in names[:-1]:
         return None
-    at = names.index(namespace.NAME)
+    depth = names.index(namespace.NAME)
     async for number in share.paced(catalog.numbers(Paged(txn), volume)):
-        one = catalog.by_number(txn, volume, number)
-        if one is None or one.scope is not Scope.USER or one.name != names[at + 1] or not one.path:
+        snapshot = catalog.by_number(txn, volume, number)
+        if snapshot is None or snapshot.scope is not Scope.USER or snapshot.name != names[depth + 1] or not snapshot.path:
             continue
-        if components(one.path) == names[:at] and accepts(one):
-            return one, at + 2
+        if components(snapshot.path) == names[:depth] and accepts(snapshot):
+            return snapshot, depth + 2
     return None

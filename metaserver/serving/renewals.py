@@ -1,7 +1,7 @@
 """Grants the renewals of the mounts' leases, once a majority has confirmed that this node still leads.
 
-Without that confirmation, a deposed leader could extend a lease beyond the time for which its successor waits. All renewals of
-GATHER_S share one, so the traffic between nodes does not grow with the number of mounts.
+Without that confirmation, a deposed leader could extend a lease beyond the time for which its successor waits. All renewals
+within GATHER_S share one confirmation, so the traffic between nodes does not grow with the number of mounts.
 """
 
 from __future__ import annotations
@@ -21,9 +21,11 @@ GATHER_S: Final = 0.05
 
 
 class Renewals:
-    """The renewals of one leadership. `barrier`: None on a proxy. `ending_of`: how a stream ends without a majority.
-    `leases`: the leader's, which tell whether a session may have exclusive ones.
-    A proxy renews the other mounts by itself."""
+    """Batches and grants lease renewals during one leadership.
+
+    `barrier` is None on a proxy. `ending_of` returns the ending for a stream if no majority confirms. `leases` is the leader's
+    table, which shows whether a session may hold exclusive leases; a proxy renews the sessions without any by itself.
+    """
 
     def __init__(
         self,
@@ -36,26 +38,30 @@ class Renewals:
         self._leases = leases
         self._barrier = barrier
         self._ending_of = ending_of
-        self._asking: set[Stream] = set()
+        self._pending: set[Stream] = set()
 
     def ask(self, stream: Stream) -> None:
         """Renew a stream's lease, after the next read barrier if there is one."""
         if self._barrier is None:
             self._answer((stream,), None)
             return
-        if not self._asking:
+        if not self._pending:
             asyncio.get_running_loop().call_later(self._gather_s, self._confirm, self._barrier)
-        self._asking.add(stream)
+        self._pending.add(stream)
 
     def _confirm(self, barrier: Barrier) -> None:
-        asking, self._asking = self._asking, set()
-        barrier.wait(partial(self._answer, asking))
+        # Later renewals go into a new batch. A barrier that began before they arrived would not prove that this node still led
+        # when they were sent.
+        streams, self._pending = self._pending, set()
+        barrier.wait(partial(self._answer, streams))
 
     def _answer(self, streams: Iterable[Stream], error: ReplicationError | None) -> None:
         for stream in streams:
             if error is not None:
                 stream.end(self._ending_of(error))
-            elif stream.ending is None:  # one that ends may have dropped notifications
+            elif stream.ending is None:
+                # An ending stream gets no renewal. It may have dropped invalidations, so its client would go on trusting stale
+                # caches.
                 stream.frame.renewed = True
                 if stream.watcher is not None:
                     stream.frame.holds_nothing = self._leases is not None and not self._leases.may_hold(stream.session)

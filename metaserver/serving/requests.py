@@ -4,7 +4,7 @@
 
 There is no task per frame or request (decision 0012). A request that meets an obstacle goes back to its stream's lane
 (session/turns.py), and later starts again from the top, so it sees the state, the grant and the leases of that moment.
-The lane counts it and its memory meanwhile. Requests wait encoded, because only then does their length tell their memory.
+The lane counts it and its memory meanwhile. Waiting requests stay encoded, so that their length measures their memory.
 
     it waits for                              the rest of the stream
     its turn, the write queue, pages          waits behind it, so changes keep their order    Lane.interrupt
@@ -36,9 +36,10 @@ from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.raft.errors import ReplicationError
 
-#: Memory of a message that waits, beyond its bytes on the wire.
+#: The memory overhead of a waiting message, in addition to its bytes on the wire.
 WAITING_BYTES: Final = 1024
-#: So many short reads stay decoded while they wait for the barrier. No lane counts them, so the limit is for the whole node.
+#: Up to this many short reads stay decoded while they wait for the barrier. No lane counts their memory, so the limit applies
+#: to the whole node.
 _DECODED_MAX: Final = 2048
 _DECODED_BYTES_MAX: Final = 256
 #: The reads that a mount could answer from its caches, and that its lease therefore covers. Extended attributes are not
@@ -49,11 +50,11 @@ _CACHEABLE: Final = (requests_with(Depends.INODE) | {"open"}) - {"getxattr", "li
 class _Passed(NamedTuple):
     """The obstacles that requests have waited for, and need not wait for again."""
 
-    reports: bool = False  # of the leaseholders; see Obstacles.defers
+    reports: bool = False  # the leaseholders have reported; see Obstacles.defers
     pages: Container[int] = ()  # the ids of the requests whose pages were prefetched
     barrier: bool = False
-    failure: SourceAway | None = None  # of the barrier
-    has_lease: bool = False  # which replaces the barrier for cacheable reads
+    failure: SourceAway | None = None  # the error with which the barrier has failed
+    has_lease: bool = False  # the mount's lease replaces the barrier for cacheable reads
 
 
 WITHOUT_LEASE: Final = _Passed()
@@ -93,49 +94,55 @@ class Requests:
         self._decoded: dict[bytes, meta_pb2.Request] = {}
 
     def execute(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed = WITHOUT_LEASE) -> None:
-        """Answer the requests, or have them wait. Call this within a turn of the stream's lane."""
+        """Answer the requests, or defer them. Call this within a turn of the stream's lane."""
         try:
             try:
                 reads = self._execute_each(session, stream, requests, passed)
             finally:
                 WATCHDOG.request = None
         except Stalled as stall:
-            WATCHDOG.request = None  # it may have interrupted the line above
+            WATCHDOG.request = None  # the watchdog may have interrupted the `finally` block above
             self._supervision.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
             return
         if stream.backlog_bytes:  # changes are answered later
             stream.wake()
         if reads and stream.barrier is not None:
+            # This node may have been deposed without knowing it. Until a barrier confirms that its state is current, these
+            # reads could miss changes that were acknowledged elsewhere.
             stream.lane.suspend(_memory(reads), len(reads))
             stream.barrier.wait(partial(self._after_barrier, session, stream, reads))
 
     def _execute_each(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed) -> list[bytes]:
-        """Take each request as far as it can go. Returns the reads that need the barrier, which they share."""
+        """Answer, submit or defer each request. Returns the reads that must wait for a shared read barrier."""
         # This loop runs for every request of every mount, so it looks up what it can only once.
         changes, lane, cold, pending = wire.CHANGES, stream.lane, self._cold, iter(requests)
         share, throttle, clock = lane.share, lane.throttle, lane.share.clock
-        may_wait, is_current = self._obstacles.concerns(stream), passed.barrier or stream.barrier is None
+        may_wait = self._obstacles.concerns(stream)
+        is_current = passed.barrier or stream.barrier is None
         reads: list[bytes] = []
-        for sent in pending:
+        for encoded in pending:
             if stream.ending is not None:
-                return []  # the client asks again on another stream
-            if clock() > lane.ends_s:  # before decoding, or a request whose decoding takes a whole turn would never begin
-                lane.interrupt(partial(self.execute, session, stream, [sent, *pending], passed))
+                return []  # the client resends the requests on its next stream
+            # Check the time before decoding. Otherwise a request whose decoding takes a whole turn would never begin.
+            if clock() > lane.ends_s:
+                lane.interrupt(partial(self.execute, session, stream, [encoded, *pending], passed))
                 break
-            request = (self._decoded.pop(sent, None) if passed.barrier else None) or wire.decode_request(sent)
+            request = (self._decoded.pop(encoded, None) if passed.barrier else None) or wire.decode_request(encoded)
             kind = request.WhichOneof("op") or ""
             is_change = kind in changes
-            is_tight = is_change and (share.writes >= share.allowance.writes or throttle.changes >= throttle.changes_max)
-            if is_tight and not lane.may_write:  # `is_tight` is the cheap half of `may_write`
-                lane.interrupt(partial(self.execute, session, stream, [sent, *pending], passed), writes=True)
+            at_limit = is_change and (share.writes >= share.allowance.writes or throttle.changes >= throttle.changes_max)
+            if at_limit and not lane.may_write:  # `at_limit` is a cheap precheck for `may_write`
+                lane.interrupt(partial(self.execute, session, stream, [encoded, *pending], passed), writes=True)
                 break
-            raw, WATCHDOG.request = sent, request
+            raw = encoded
+            WATCHDOG.request = request
             may_be_cold = not passed.barrier and cold.prefetcher.is_on and request.id not in passed.pages
             if may_be_cold and cold.would_block(stream, request, kind):
                 if kind in READS:
-                    self._await_pages(session, stream, request, sent, passed)
+                    self._await_pages(session, stream, request, encoded, passed)
                     continue
-                self._await_pages_in_order(session, stream, [sent, *pending], passed)
+                # The rest of the stream waits too, or a later change could enter the log before this one.
+                self._await_pages_in_order(session, stream, [encoded, *pending], passed)
                 break
             if stream.guard is not None and kind:
                 if self._is_forbidden(session, stream, request, kind):
@@ -157,17 +164,19 @@ class Requests:
             elif kind not in QUERIES:
                 wire.encode_error(stream.frame, request.id, FsError(errno.ENOSYS, "this server knows no such operation"))
             elif is_current or (passed.has_lease and kind in _CACHEABLE and self._replicator.may_read_locally()):
+                # Under a valid lease, skipping the barrier is as safe as a cache hit: a new leader holds back the changes of
+                # other mounts until this mount has reconnected or its lease has expired.
                 self._queries.answer(session, stream, request, kind)
             else:
                 reads.append(raw)
                 if len(self._decoded) >= _DECODED_MAX:
                     self._decoded.clear()
-                if len(sent) <= _DECODED_BYTES_MAX:
+                if len(encoded) <= _DECODED_BYTES_MAX:
                     self._decoded[raw] = request
         return reads
 
     def _is_forbidden(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
-        """Ask the stream's guard, and answer a request that it refuses."""
+        """Check a request with the stream's guard. If the guard refuses it, answer it and return True."""
         assert stream.guard is not None
         try:
             stream.guard.check(request, kind)
@@ -186,35 +195,37 @@ class Requests:
         elif not self._changes.refuse(session, stream, request, error):
             return
         if isinstance(error, Forbidden):
-            why = "an inode is outside the grant" if error.errno == errno.ENOENT else error.detail
-            self._policy.note_refusal(session.permit.caller, kind, why)
+            reason = "an inode is outside the grant" if error.errno == errno.ENOENT else error.detail
+            self._policy.note_refusal(session.permit.caller, kind, reason)
 
     # --- waiting ---
 
     def _await_pages_in_order(self, session: LiveSession, stream: Stream, rest: list[bytes], passed: _Passed) -> None:
-        """Have the whole lane wait for the disk. The changes of one frame are prefetched together."""
-        first = [(wire.decode_request(raw), raw) for raw in rest[: wire.decodable_together(rest)]]
-        ordered = [(request.id, raw) for request, raw in first if request.WhichOneof("op") not in READS]
-        again = partial(self.execute, session, stream, rest, _Passed(passed.reports, {number for number, _ in ordered}))
-        stream.lane.interrupt(again, after=self._cold.prefetch(stream, [raw for _, raw in ordered]))
+        """Block the whole lane until the pages are in memory. The changes of one frame are prefetched together."""
+        decoded = [(wire.decode_request(raw), raw) for raw in rest[: wire.decodable_together(rest)]]
+        ordered = [(request.id, raw) for request, raw in decoded if request.WhichOneof("op") not in READS]
+        retry = partial(self.execute, session, stream, rest, _Passed(passed.reports, {request_id for request_id, _ in ordered}))
+        stream.lane.interrupt(retry, after=self._cold.prefetch(stream, [raw for _, raw in ordered]))
 
     def _await_pages(
         self, session: LiveSession, stream: Stream, request: meta_pb2.Request, raw: bytes, passed: _Passed
     ) -> None:
-        """Have one read wait for the disk."""
-        then = _Passed(passed.reports, (request.id,))
+        """Suspend one read until its pages are in memory. The rest of the stream continues."""
+        now_passed = _Passed(passed.reports, (request.id,))
         stream.lane.suspend(_memory([raw]))
-        self._cold.prefetch_read(stream, request, raw).add_done_callback(lambda _: self._resume(session, stream, [raw], then))
+        self._cold.prefetch_read(stream, request, raw).add_done_callback(
+            lambda _: self._resume(session, stream, [raw], now_passed)
+        )
 
     def _awaits_leases(
         self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes, passed: _Passed
     ) -> bool:
-        """Have a request wait if a lease is in its way."""
+        """Suspend a request if a lease blocks it, and return whether it was suspended."""
 
-        def again(reports: bool) -> None:
+        def retry(reports: bool) -> None:
             self._resume(session, stream, [raw], _Passed(reports))
 
-        if waits := self._obstacles.defers(stream, request, kind, again, reported=passed.reports):
+        if waits := self._obstacles.defers(stream, request, kind, retry, reported=passed.reports):
             stream.lane.suspend(_memory([raw]))
         return waits
 

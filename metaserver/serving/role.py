@@ -1,4 +1,4 @@
-"""What a node does for its mounts that depends on its role.
+"""The interface for the parts of serving mounts that depend on a node's role.
 
 role      its sessions are       it answers                       class
 leader    in its log             everything                       leader/leader_role.py:LeaderRole
@@ -23,20 +23,20 @@ from keelfs.protos import meta_pb2
 class ServingRole(Protocol):
     @property
     def barrier(self) -> Barrier | None:
-        """What shows that the state here is current. None if shared leases show it."""
+        """The read barrier that confirms that this node's state is current. None if shared leases guarantee that instead."""
 
     @property
     def is_full(self) -> bool:
         """Whether the node should take no further frames."""
 
     async def wait_for_capacity(self) -> None:
-        """Return when it is not full."""
+        """Wait until `is_full` is false."""
 
     async def reach(self, volume: Volume, path: bytes) -> None:
-        """Return when no lease is in the way of a path from the volume's root."""
+        """Wait until no exclusive lease blocks the resolution of `path`, which starts at the volume's root."""
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
-        """Open the mount's session elsewhere (see Forwarding). None if it gets, or has, a session of this node."""
+        """Open the mount's session at the leader or the source (see Forwarding). Returns None if the session is to be local."""
 
     def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         """Called when a session of this node was opened. Raises AttachRefused."""
@@ -54,16 +54,16 @@ class ServingRole(Protocol):
         """Called when the stream has ended."""
 
     def reattached(self, session: int) -> None:
-        """Called when the attach after an ending that `stays` was accepted or refused."""
+        """Called when a client's new attach on a connection that was kept open (`Ending.stays`) was accepted or refused."""
 
     def is_leased_elsewhere(self, stream: Stream, inode: Inode) -> bool:
         """Whether this node has granted another session an exclusive lease that may cover the inode."""
 
     def forwards(self, stream: Stream) -> bool:
-        """Whether the stream's session is elsewhere."""
+        """Whether this node forwards the stream's session to the leader or the source."""
 
     def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
-        """Called when a frame has arrived. This does not wait for the turn of its identity."""
+        """Called as soon as a frame arrives, without waiting for the turn of the stream's identity."""
 
     def renew(self, stream: Stream) -> None:
         """Handle the mount's request to renew its lease."""

@@ -41,11 +41,11 @@ from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-#: A stream's frames without work cost its identity nothing, at about the rate at which a mount renews and reports. Otherwise
-#: thousands of idle mounts would use up their identity's share.
+#: Frames without work are not charged to the stream's identity, up to about the rate at which a mount renews and reports.
+#: Otherwise thousands of idle mounts would use up their identity's share.
 _FREE_FRAME_S: Final = 0.6
 _FREE_FRAMES: Final = 4
-_ENCODED_BYTES: Final = 32  # memory of a request within a frame that waits, beyond its bytes, encoded and decoded
+_ENCODED_BYTES: Final = 32  # the memory overhead of each request in a waiting frame, beyond its encoded and decoded bytes
 
 
 def _damaged(damage: CorruptState) -> Ending:
@@ -78,15 +78,18 @@ class SessionStreams:
         self._activity = activity
         self._attachments = Attachments(resources, tables, role)
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
-        self._relief: asyncio.Task[None] | None = None  # ends with the current overload
+        self._overload_task: asyncio.Task[None] | None = None  # finishes when the current overload is over
         tables.acknowledgements.is_overloaded = self._is_overloaded
 
     async def begin(
         self, raw: bytes, caller: RemoteCaller, watcher_of: Callable[[int], Stream] | None = None, *, is_internal: bool = False
     ) -> tuple[LiveSession, Stream] | Ending:
-        """Attach a client with its first frame. Returns the session and its new stream, in which `attached` is already queued,
-        or the reason for a refusal. `watcher_of`: for a client of a proxy, the proxy's watcher in a volume.
-        `is_internal`: this server has made the frame (meta_api/)."""
+        """Attach a client with its first frame.
+
+        Returns the session and its new stream, in which `attached` is already queued, or the reason for a refusal. For a client
+        of a proxy, `watcher_of` returns the proxy's watcher in a volume. `is_internal` means that this server has built the
+        frame itself (meta_api/).
+        """
         freezes = self._streams.freezes
         try:
             if (refusal := self._streams.closed) is not None:
@@ -95,12 +98,15 @@ class SessionStreams:
             if frame.attach.stateless and not (is_internal or frame.attach.relayed):  # only a mirror may relay
                 raise wire.FrameError("a stateless session is only for a server's own use")
             accepted = await self._attachments.attach(len(raw), frame, caller)
+            # While the attach waited, the table may have been closed or the volume frozen. That ended only the streams that
+            # existed then, so a stream that is added now would stay open.
             if (refusal := self._streams.closed) is not None:
                 return refusal
             if self._streams.is_frozen_since(accepted.volume.id, freezes):
                 self._role.abandon(accepted.forwarded)
                 return FROZEN
-            session, stream = accepted.session, self._attachments.new_stream(frame.attach, accepted, self._fail)
+            session = accepted.session
+            stream = self._attachments.new_stream(frame.attach, accepted, self._fail)
             stream.watcher = watcher_of(session.volume) if watcher_of is not None else None
             stream.lease_ends_s = self._clock() + LEASE_S
             self._supervision.cluster_sessions = stream.frame.attached.sessions
@@ -109,7 +115,9 @@ class SessionStreams:
         except wire.FrameError as error:
             return broken(str(error))
         except AttachRefused as refused:
-            return refused.ending if self._streams.freezes == freezes else FROZEN  # a mount must not take its session for lost
+            # A move may have unloaded the session during the attach. The refusal would then make the mount give up a session
+            # that still exists, so it gets FROZEN and retries.
+            return refused.ending if self._streams.freezes == freezes else FROZEN
         except ReplicationError as error:
             return self._streams.ending_of(error)
         except CorruptState as damage:
@@ -121,31 +129,34 @@ class SessionStreams:
 
     async def _connect(self, attach: meta_pb2.Attach, accepted: AcceptedClient, stream: Stream) -> None:
         attached = stream.frame.attached
-        of_leader, attached.stamps = attached.stamps if attached.proxied else None, b""
+        # A proxy's state may lag, so it sends only those of the leader's stamps that `watch_open_files` confirms.
+        leader_stamps = attached.stamps if attached.proxied else None
+        attached.stamps = b""
         self._attachments.connect(attach, accepted, stream)
         if stream.keeps_pages and stream.acknowledges:
             try:
-                await self._attachments.watch_open_files(stream, attach.open_inodes, of_leader)
+                await self._attachments.watch_open_files(stream, attach.open_inodes, leader_stamps)
             except BaseException:
                 self.leave(accepted.session, stream)
                 raise
 
     def take(self, session: LiveSession, stream: Stream, raw: bytes) -> None:
-        """Handle one more frame. An invalid frame ends the stream."""
+        """Handle a frame that follows the attach. An invalid frame ends the stream."""
         if stream.ending is not None:
             return
         try:
             if stream.detaching:
                 raise wire.FrameError("nothing may follow `detach`")
-            self._sessions.spoke(session)
+            self._sessions.record_contact(session)
             lane, began_s = stream.lane, session.last_contact_s
             frame = wire.decode_frame(raw)
-            self._hear(session, stream, frame)
-            # A frame without work is free at a modest rate. Any other runs at once if its identity has time left in its turn,
-            # and otherwise waits in the lane. `_hear` came first, so a busy identity loses no lease by waiting.
+            self._handle_urgent(session, stream, frame)
+            # Frames without work are not charged, up to a modest rate. Any other frame runs at once if its identity has time
+            # left in its turn, and otherwise waits in the lane. Renewals and acknowledgements were handled above, so the mounts
+            # of a busy identity do not lose their leases while they wait.
             detach = frame.detach
-            is_passed_on = detach and self._role.forwards(stream)
-            has_work = frame.requests or frame.released or frame.opened or recalls.has_reply(frame) or is_passed_on
+            forwards_detach = detach and self._role.forwards(stream)
+            has_work = frame.requests or frame.released or frame.opened or recalls.has_reply(frame) or forwards_detach
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
             elif lane.begin(began_s, size := 2 * len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)):
@@ -158,7 +169,8 @@ class SessionStreams:
                 lane.charge_intake(began_s)
             if detach:
                 stream.detaching = True
-                if not is_passed_on:  # otherwise the owner of the session ends it
+                if not forwards_detach:  # otherwise the owner of the session ends it
+                    # The detach goes through the lane, so that it cannot overtake the session's queued requests.
                     lane.enqueue(partial(self._supervision.detach, session, stream))
         except Exception as error:
             self._fail(stream, error)
@@ -174,8 +186,10 @@ class SessionStreams:
             stream.end(FAILED)
 
     def busy(self, stream: Stream) -> bool:
-        """Whether the caller should not take the next frame yet, because this client has too much under way. An overload of
-        the server is no reason: the next frame may be a renewal or an acknowledgement."""
+        """Whether the caller should delay the next frame, because this client has too much in flight.
+
+        An overload of the server does not count, because the next frame may be a renewal or an acknowledgement.
+        """
         return stream.full(self._in_flight_max) or stream.lane.is_full
 
     async def wait_for_capacity(self, stream: Stream) -> None:
@@ -184,17 +198,19 @@ class SessionStreams:
         await stream.pause(self._in_flight_max)
 
     def _is_overloaded(self) -> bool:
-        return self._relief is not None
+        return self._overload_task is not None
 
     def _defer_if_overloaded(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> bool:
-        """Leave a frame in its lane if the write queue or the store is overloaded. Returns whether it was left."""
+        """Defer a frame in its lane if the write queue or the store is overloaded. Returns whether it was deferred."""
         if not (self._role.is_full or self._pressure.overloaded):
             return False
-        self._relief = self._relief or asyncio.create_task(self._until_relieved(), name="wait for the end of an overload")
-        stream.lane.interrupt(partial(self._handle_later, session, stream, raw, arrived_s), after=self._relief)
+        self._overload_task = self._overload_task or asyncio.create_task(
+            self._wait_out_overload(), name="wait for the end of an overload"
+        )
+        stream.lane.interrupt(partial(self._handle_later, session, stream, raw, arrived_s), after=self._overload_task)
         return True
 
-    async def _until_relieved(self) -> None:
+    async def _wait_out_overload(self) -> None:
         try:
             await self._role.wait_for_capacity()
             if self._pressure.overloaded:
@@ -204,7 +220,7 @@ class SessionStreams:
             self._on_fatal(error)
             self._streams.end_all(FAILED)
         finally:
-            self._relief = None
+            self._overload_task = None
 
     def leave(self, session: LiveSession, stream: Stream) -> None:
         """Clean up after a stream that has ended for any reason. A stateless session closes; others may be resumed."""
@@ -212,11 +228,12 @@ class SessionStreams:
         self._streams.discard(stream)
         self._admin_calls.leave(stream)
         self._tables.budgets.leave(stream)
-        left_s = stream.lease_ends_s - self._clock()
-        # The client may not have noticed the end, and use its caches until its lease is over. So changes still wait for it.
-        if stream.acknowledges and left_s > 0 and not stream.detaching and stream.watcher is None:
+        lease_left_s = stream.lease_ends_s - self._clock()
+        # The client may not have noticed that the stream has ended, and may use its caches until its lease expires. If its
+        # watches were dropped now, other mounts' changes would be answered while it still shows the old state.
+        if stream.acknowledges and lease_left_s > 0 and not stream.detaching and stream.watcher is None:
             self._former.setdefault(session.id, set()).add(stream)
-            asyncio.get_running_loop().call_later(left_s, self._forget, stream)
+            asyncio.get_running_loop().call_later(lease_left_s, self._forget, stream)
         else:
             self._forget(stream)
         self._sessions.disconnect(session, stream)
@@ -247,14 +264,17 @@ class SessionStreams:
     def reattached(self, session: int) -> None:
         self._role.reattached(session)
 
-    def _hear(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+    def _handle_urgent(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
         """Handle the part of a frame that must not wait for a turn: renewal, acknowledgements, report. Raises FrameError."""
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
         if session.is_searching:
+            # This frame proves that the client uses its last attach. Only now is that attach's list of open files final;
+            # releasing the unlisted files earlier could free one that the client has opened since.
             session.is_searching = False
             self._tables.open_files.confirm(session.id)
             self._sessions.listed(session)
+        # A leaving client has dropped its own caches, so changes have to wait only until its kernel's have expired.
         stream.lease_ends_s = session.last_contact_s + (CACHED_S if frame.leaving else LEASE_S)
         self._role.hear(stream, frame)
         if frame.leaving:
@@ -278,7 +298,7 @@ class SessionStreams:
             self._handle_later(session, stream, raw, arrived_s)
 
     def _handle_later(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> None:
-        """Handle a frame that has waited. Like requests, frames wait encoded."""
+        """Decode and handle a frame that has waited. Like requests, frames stay encoded while they wait."""
         self._handle(session, stream, wire.decode_frame(raw), arrived_s)
 
     def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, arrived_s: float) -> None:
@@ -287,5 +307,5 @@ class SessionStreams:
             self._tables.open_files.release(session.id, frame.released)
         requests = frame.requests[:]
         if self._activity is not None:
-            self._activity.time_some(stream, requests, arrived_s)
+            self._activity.sample_requests(stream, requests, arrived_s)
         self._role.route(session, stream, frame, requests)

@@ -1,4 +1,4 @@
-"""What the sessions have at any node that serves them: streams, open files, cached inodes, and the limits on all these."""
+"""The in-memory tables of any node that serves sessions: streams, open files, watches, and the limits on them."""
 
 from __future__ import annotations
 
@@ -26,8 +26,11 @@ _log = get_logger(__name__)
 
 
 class SessionTables:
-    """`forwarded`: the streams whose sessions are at the leader, or at a mirror's source. Only a leader has a use for
-    `is_leased` (see CacheInterest)."""
+    """Creates and connects the session tables of one leadership or proxy.
+
+    `forwarded` has the streams whose sessions are at the leader, or at a mirror's source. Only a leader passes `is_leased` (see
+    CacheInterest).
+    """
 
     def __init__(
         self,
@@ -52,7 +55,7 @@ class SessionTables:
 
     def all_sessions(self) -> list[LiveSession]:
         """The sessions of this node, and those that it forwards."""
-        return [*self.sessions, *(one.session for one in self.forwarded.values())]
+        return [*self.sessions, *(forwarded.session for forwarded in self.forwarded.values())]
 
     def drop_session(self, session: int) -> None:
         self.open_files.drop_session(session)

@@ -1,5 +1,7 @@
-"""Answers ListSnapshots: the snapshots of a directory, or the *displaced* ones at and below a path. A snapshot is displaced if
-its recorded path no longer leads to its directory, which was removed or moved. Only root and its owner of then see it there.
+"""Answers ListSnapshots: the snapshots of a directory, or the *displaced* ones at and below a path.
+
+A snapshot is displaced if its recorded path no longer resolves to its directory, which was removed or moved. It is then listed
+only for root, and for the user who owned the directory when the snapshot was taken.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from keelfs.core import codec, keys, reads
 from keelfs.core.data import slices
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import EXEC, is_owner, require
-from keelfs.core.ops.snapshot import leads_to
+from keelfs.core.ops.snapshot import resolve_path
 from keelfs.core.snapshots import catalog, namespace, removal, schedule
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
@@ -31,32 +33,33 @@ _KEY_MAX: Final = 64
 _Selection = pb.ListSnapshots | pb.MeasureSnapshot
 
 
-def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Response) -> None:
+def page(txn: ReadTxn, guard: Guard | None, message: pb.ListSnapshots, response: pb.Response) -> None:
     """Answer ListSnapshots with one page."""
     work = 0
-    for snapshot, is_selected in _candidates(txn, guard, m, (m.after or keys.U64_MAX) - 1, m.name):
+    for snapshot, is_selected in _candidates(txn, guard, message, (message.after or keys.U64_MAX) - 1, message.name):
         work += _SNAPSHOT_WORK + snapshot.path.count(b"/")
         if is_selected:
-            work += _describe(txn, snapshot, _add_info(response, snapshot, m), b"", 0 if m.name else WORK)
+            work += _describe(txn, snapshot, _add_info(response, snapshot, message), b"", 0 if message.name else WORK)
         if work >= WORK:
             response.next_after = snapshot.number
             return
     response.eof = True
 
 
-def _measure(txn: ReadTxn, guard: Guard | None, m: pb.MeasureSnapshot, response: pb.Response) -> None:
-    for snapshot, is_selected in islice(_candidates(txn, guard, m, min(m.number, keys.U64_MAX - 1), b""), 1):
-        if is_selected and snapshot.number == m.number:
-            _describe(txn, snapshot, _add_info(response, snapshot, m), m.after, WORK)
+def _measure(txn: ReadTxn, guard: Guard | None, message: pb.MeasureSnapshot, response: pb.Response) -> None:
+    for snapshot, is_selected in islice(_candidates(txn, guard, message, min(message.number, keys.U64_MAX - 1), b""), 1):
+        if is_selected and snapshot.number == message.number:
+            _describe(txn, snapshot, _add_info(response, snapshot, message), message.after, WORK)
 
 
-def _schedule(txn: ReadTxn, _: Guard | None, m: pb.GetSchedule, response: pb.Response) -> None:
-    directory = reads.getattr(txn, m.ino)
-    require(txn, directory, EXEC, wire.decode_cred(m.cred))
-    response.schedule.update(schedule.of_directory(txn, directory.volume, m.ino)._asdict())
+def _schedule(txn: ReadTxn, _: Guard | None, message: pb.GetSchedule, response: pb.Response) -> None:
+    directory = reads.getattr(txn, message.ino)
+    require(txn, directory, EXEC, wire.decode_cred(message.cred))
+    response.schedule.update(schedule.of_directory(txn, directory.volume, message.ino)._asdict())
 
 
-#: By kind. The caller has checked access to the message's `ino`. An FsError leaves the response as it is.
+#: The handlers by kind of request. The caller has checked access to the message's `ino`. An FsError leaves the response
+#: unchanged.
 ANSWERS: Final[dict[str, Callable[[ReadTxn, Guard | None, Any, pb.Response], None]]] = {
     "list_snapshots": page,
     "measure_snapshot": _measure,
@@ -64,38 +67,44 @@ ANSWERS: Final[dict[str, Callable[[ReadTxn, Guard | None, Any, pb.Response], Non
 }
 
 
-def _add_info(response: pb.Response, snapshot: Snapshot, m: _Selection) -> pb.SnapshotInfo:
-    """Add a description. Only a displaced snapshot shows its path: that of another may be outside the grant."""
-    return response.snapshots.add(path=snapshot.path if m.displaced else b"")
+def _add_info(response: pb.Response, snapshot: Snapshot, message: _Selection) -> pb.SnapshotInfo:
+    """Add a SnapshotInfo to the response. It has a path only for a displaced snapshot; other paths may be outside the grant."""
+    return response.snapshots.add(path=snapshot.path if message.displaced else b"")
 
 
-def _candidates(txn: ReadTxn, guard: Guard | None, m: _Selection, last: int, name: bytes) -> Iterator[tuple[Snapshot, bool]]:
+def _candidates(
+    txn: ReadTxn, guard: Guard | None, message: _Selection, last: int, name: bytes
+) -> Iterator[tuple[Snapshot, bool]]:
     """Yield the snapshots from the number `last` down, each with whether the request selects it."""
-    directory, cred = reads.getattr(txn, m.ino), wire.decode_cred(m.cred)
+    directory, cred = reads.getattr(txn, message.ino), wire.decode_cred(message.cred)
     require(txn, directory, EXEC, cred)
-    if m.recursive and cred.uid:  # the directories on the way to a snapshot may be closed to the user
+    if message.recursive and cred.uid:  # the user may lack access to the directories above a snapshot
         raise FsError(errno.EPERM, "only root can list the snapshots of a whole tree; name each directory instead")
     volume = directory.volume
     root = reads.volume(txn, volume).root
 
-    def is_displaced(one: Snapshot) -> bool:
-        tops = (m.displaced, b"" if guard is None else guard.grant.path)
-        if one.scope is not Scope.USER or not one.path or not all(_is_within(one.path, top) for top in tops):
+    def is_displaced(snapshot: Snapshot) -> bool:
+        tops = (message.displaced, b"" if guard is None else guard.grant.path)
+        if snapshot.scope is not Scope.USER or not snapshot.path or not all(_is_within(snapshot.path, top) for top in tops):
             return False
-        then = SnapshotView(txn, one).inode(one.directory)
-        if then is None or (not cred.skip_checks and not is_owner(then, cred)) or (guard and not guard.subtree.owns(then)):
+        saved_top = SnapshotView(txn, snapshot).inode(snapshot.directory)
+        if (
+            saved_top is None
+            or (not cred.skip_checks and not is_owner(saved_top, cred))
+            or (guard and not guard.subtree.owns(saved_top))
+        ):
             return False
-        if guard is not None and not guard.subtree.shows(one):  # its directory was moved out of the grant
+        if guard is not None and not guard.subtree.shows(snapshot):  # its directory was moved out of the grant
             return False
-        return m.recursive or leads_to(txn, root, one.path) != one.directory
+        return message.recursive or resolve_path(txn, root, snapshot.path) != snapshot.directory
 
-    if m.displaced:
+    if message.displaced:
         numbers = [catalog.numbers(txn, volume, last=last)]
     else:
-        numbers = [catalog.numbers(txn, volume, m.ino, scope, last) for scope in (Scope.USER, Scope.BACKUP)]
+        numbers = [catalog.numbers(txn, volume, message.ino, scope, last) for scope in (Scope.USER, Scope.BACKUP)]
     for number in heapq.merge(*numbers, reverse=True):
-        one = catalog.known(txn, volume, number)
-        yield one, name in (b"", one.name) and (not m.displaced or is_displaced(one))
+        snapshot = catalog.known(txn, volume, number)
+        yield snapshot, name in (b"", snapshot.name) and (not message.displaced or is_displaced(snapshot))
 
 
 def _is_within(path: bytes, top: bytes) -> bool:
@@ -103,19 +112,19 @@ def _is_within(path: bytes, top: bytes) -> bool:
     return not top or (path.strip(b"/") + b"/").startswith(top + b"/")
 
 
-def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, after: bytes, limit: int) -> int:
+def _describe(txn: ReadTxn, snapshot: Snapshot, info: pb.SnapshotInfo, after: bytes, limit: int) -> int:
     """Fill in a snapshot's description, and return the work done."""
-    info.number, info.name, info.created_ns = one.number, one.name, one.created_ns
-    info.period, info.backup, info.root = one.period, one.scope is Scope.BACKUP, namespace.root_of(one)
-    info.holds.extend(one.holds)
-    if (value := SnapshotView(txn, one).get(keys.tree(one.directory))) is not None:
+    info.number, info.name, info.created_ns = snapshot.number, snapshot.name, snapshot.created_ns
+    info.period, info.backup, info.root = snapshot.period, snapshot.scope is Scope.BACKUP, namespace.root_of(snapshot)
+    info.holds.extend(snapshot.holds)
+    if (value := SnapshotView(txn, snapshot).get(keys.tree(snapshot.directory))) is not None:
         account = codec.decode_account(value)
         info.size, info.files, info.directories = account.bytes, account.files, account.dirs
-    info.kept_bytes, info.kept_inodes = catalog.space(txn, one.volume, one.number)
-    dropped, info.frees_next, work = removal.would_drop(txn, one.volume, one.number, after[:_KEY_MAX], limit)
-    for held, count in dropped.items():
-        if count >= (owners := slices.further_owners(txn, held.slice) + 1):
-            info.frees += held.size
+    info.kept_bytes, info.kept_inodes = catalog.space(txn, snapshot.volume, snapshot.number)
+    dropped, info.frees_next, work = removal.would_drop(txn, snapshot.volume, snapshot.number, after[:_KEY_MAX], limit)
+    for slice_, count in dropped.items():
+        if count >= (owners := slices.further_owners(txn, slice_.slice) + 1):
+            info.frees += slice_.size
         elif after or info.frees_next:
-            info.shared.add(slice=held.slice, size=held.size, dropped=count, owners=owners)
+            info.shared.add(slice=slice_.slice, size=slice_.size, dropped=count, owners=owners)
     return work

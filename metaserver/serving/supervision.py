@@ -1,4 +1,4 @@
-"""Ends the sessions that may not go on: those that have lost their grant, exceed a limit, have stalled a node, or detach."""
+"""Closes the sessions that have lost their grant, exceed a limit, have stalled a node, or detach."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-REVIEWS_PER_TURN: Final = 1024  # take some 30 ms
+REVIEWS_PER_TURN: Final = 1024  # this many reviews take about 30 ms
 
 
 class Supervision:
-    """Ends sessions that may not go on, at one leadership or proxy. Call `end` when that ends."""
+    """Reviews and closes the sessions of one leadership or proxy. Call `end` when the node leaves that role."""
 
     def __init__(self, resources: ServerResources, tables: SessionTables) -> None:
         self._resources = resources
         self._tables = tables
         self._sessions = tables.sessions
         self._tasks = BackgroundTasks()  # each closes one session
-        self.cluster_sessions = 0  # as of the last attach
+        self.cluster_sessions = 0  # the number of sessions in the cluster, as of the last attach
 
     def end(self) -> None:
         self._tasks.cancel()
@@ -64,7 +64,7 @@ class Supervision:
                 self.review_token(token)
 
     def review_token(self, token_id: str) -> None:
-        """Check the sessions that have shown this token."""
+        """Check the sessions that have authenticated with this token."""
         for session in self._tables.all_sessions():
             if session.permit is not None and session.permit.caller.token_id == token_id:
                 self.review(session)
@@ -76,15 +76,19 @@ class Supervision:
                 self.review(session)
 
     async def review_sessions(self) -> None:
-        """Check all sessions against their grants, again and again. Thousands take turns, but expiry does not wait.
-        A proxy checks its own mounts, and ends their streams. All nodes together check REVIEWS_PER_TURN at a time."""
+        """Check all sessions against their grants periodically, until cancelled.
+
+        All nodes together check about REVIEWS_PER_TURN sessions at a time, in rotation. A session whose permit has expired is
+        checked without waiting for its turn. A proxy checks its own mounts, and ends their streams.
+        """
         for turn in itertools.count():
             await asyncio.sleep(REVIEW_S)
-            every = [*self._sessions.unproxied(), *(one.session for one in self._tables.forwarded.values())]
-            turns, now_s = 1 + max(len(every), self.cluster_sessions) // REVIEWS_PER_TURN, self._resources.policy.clock()
-            due = every[turn % turns :: turns]
+            sessions = [*self._sessions.unproxied(), *(forwarded.session for forwarded in self._tables.forwarded.values())]
+            turns = 1 + max(len(sessions), self.cluster_sessions) // REVIEWS_PER_TURN
+            now_s = self._resources.policy.clock()
+            due = sessions[turn % turns :: turns]
             if turns > 1:
-                due += [one for one in every if one.permit is not None and one.permit.expires_s <= now_s]
+                due += [session for session in sessions if session.permit is not None and session.permit.expires_s <= now_s]
             async for session in paced(due):
                 self.review(session)
 
@@ -100,26 +104,36 @@ class Supervision:
 
     # --- closing sessions ---
 
-    def fence(self, number: int, why: str) -> None:
-        """End a session that has lost its grant, or exceeds a limit. It takes no further request."""
+    def fence(self, number: int, reason: str) -> None:
+        """Close a session that has lost its grant or exceeds a limit, and refuse its requests from now on."""
         session = self._sessions.get(number)
         if session is None or session.fenced:
             return
-        _log.error("closing a session; its mount sets unsynced changes aside", session=number, client=session.client, why=why)
+        _log.error(
+            "closing a session; its mount sets unsynced changes aside", session=number, client=session.client, why=reason
+        )
+        # Closing needs a log entry, which takes time and may fail. Without the flag, the client could resume the session
+        # meanwhile, or wake it afterwards.
         session.fenced = True
         if session.stream is not None:
-            session.stream.end(FENCED._replace(detail=f"{FENCED.detail}: {wire.printable(why)}"))
+            session.stream.end(FENCED._replace(detail=f"{FENCED.detail}: {wire.printable(reason)}"))
         self._tasks.start(self._expire(session))
 
     def on_costly(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
-        """Charge costly changes, and report stalls. Such a change has taken effect, so its client may ask for the result."""
+        """Charge an entry's costly changes to their clients, and report those that have stalled this node.
+
+        Unlike an interrupted request, such a change has taken effect, so its client may resend it to get the result.
+        """
         self._tables.budgets.applied(items, costs)
-        for at, seconds in costs.items():
-            if seconds >= stalls.APPLIED_S and (session := self._sessions.get(items[at].session)) is not None:
-                self.stalled(session, type(items[at].op).__name__.lower(), seconds, 0)
+        for position, seconds in costs.items():
+            if seconds >= stalls.APPLIED_S and (session := self._sessions.get(items[position].session)) is not None:
+                self.stalled(session, type(items[position].op).__name__.lower(), seconds, 0)
 
     def stalled(self, session: LiveSession, operation: str, seconds: float, request: int) -> None:
-        """Record a request that has stalled this node, and refuse its client. `request`: its id, if it was interrupted."""
+        """Record a request that has stalled this node, and refuse its client.
+
+        `request` is the request's ID if it was interrupted, and otherwise 0.
+        """
         stall = admin_pb2.Stall(session=session.id, identity=session.identity, client=session.client, operation=operation)
         stall.node, stall.seconds, stall.request = self._resources.config.name, seconds, request
         if session.permit is not None:
@@ -128,17 +142,17 @@ class Supervision:
         self.refuse_stalled(stall)
 
     def refuse_stalled(self, stall: admin_pb2.Stall) -> None:
-        """End the streams that are refused after a stall of any node, and let its session expire."""
+        """End the offender's streams after a stall on any node, and expire the session that caused the stall."""
         for session in self._tables.all_sessions():
             if session.identity != stall.identity or session.stream is None or session.permit is None:
                 continue
             if ending := self._resources.stalls.refusal(session.permit.caller, session.id, is_open=True):
                 session.stream.end(ending)
-        if (guilty := self._sessions.get(stall.session)) is not None:
-            self._tasks.start(self._expire(guilty))
+        if (offender := self._sessions.get(stall.session)) is not None:
+            self._tasks.start(self._expire(offender))
 
     async def _expire(self, session: LiveSession) -> None:
-        with contextlib.suppress(ReplicationError):  # then it expires
+        with contextlib.suppress(ReplicationError):  # the session then expires after its time to live
             await self._sessions.close(session, expired=True)
 
     def detach(self, session: LiveSession, stream: Stream) -> None:

@@ -3,15 +3,16 @@
 The streams that may have cached what an operation changes are sent invalidations (cache_interest.py). A client that attached
 with `acknowledges` reports when they are in effect, in its own caches and in its kernel's. Rules:
 - A change waits for the streams that were notified because of it. Most changes concern no other mount.
-- It also waits for the last change of each of its subjects, whose invalidations have ended the watches that it would use.
-- It waits at most until the lease ends that the stream had at that moment. By then the client has dropped its caches, or has
-  got a renewal, and the invalidations before it.
+- It also waits for the previous change of each of its subjects. That change has ended the watches, so this one notifies no
+  stream, although the earlier invalidations may still be in flight.
+- It waits at most until the stream's lease at the time of the change expires. By then the client has either dropped its caches,
+  or received a renewal, which arrives after the invalidations.
 - A change of contents is answered at once. Its author waits with a request of its own (AwaitAcknowledged).
 - A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/throttle.py).
   If it misses a change's deadline, its stream ends once it has had TRUSTED_S to acknowledge.
 - Both penalties are measured in *attentive time*, so that no client pays for the server's delays. That time advances by at most
   TICK_S in an iteration of the event loop, and stands still during an overload, because an acknowledgement may need a request.
-- A client whose lease rests gets a whole lease period, as if it had just renewed.
+- For an idle client that has stopped renewing (`rests`), a change waits a whole lease period, as if it had just renewed.
 - A lease outlasts its stream, because the client may not have noticed the end.
 """
 
@@ -28,14 +29,14 @@ from keelfs.metaserver.session.outbox import Exclusive
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
 
-_LOOK_S: Final = LEASE_S / 16
+_IDLE_CHECK_S: Final = LEASE_S / 16
 SLOW_S: Final = 0.5
 TICK_S: Final = SLOW_S / 8
 
 #: What a change concerns: a directory and a name, or an inode and one of the following, which cannot be names.
 Subject = tuple[int, bytes]
-ATTRIBUTES: Final = b"/attributes"  # including the contents, but not what a directory's entries change
-ANY_CHANGE: Final = b"/any"  # of the inode, even of only a directory's times
+ATTRIBUTES: Final = b"/attributes"  # the attributes and contents, except for the effects of a directory's entries
+ANY_CHANGE: Final = b"/any"  # any change of the inode, even if only of a directory's times
 LISTING: Final = b"/listing"  # a directory's entries and their inodes. Changes that share only this are independent
 WATCHES: Final = b"/watches"  # watches on the inode have ended
 #: A subject of every change without a seq. A proxy has no other way to find such a change.
@@ -59,18 +60,20 @@ class _Countdown:
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class _Unacknowledged(_Countdown):
-    """An applied change, by session and seq, whose invalidations are not all acknowledged. `answers` are added once its result
-    is known."""
+    """An applied change whose invalidations are not all acknowledged.
+
+    `key` is its session and seq, and `moved` has the files that lost a name. `answers` are added once its result is known.
+    """
 
     key: tuple[int, int]
-    index: int  # of its entry
+    index: int  # the index of its log entry
     since_s: float  # in attentive time
     moved: Sequence[int]
-    holds_s: float = 0.0  # how long the Opens may take that were announced with the acknowledgements
+    holds_s: float = 0.0  # how long to wait for the Opens that the acknowledgements have announced
 
 
 class _Awaited(NamedTuple):
-    """A change, as it waits for one stream."""
+    """One change's wait for one stream: the notice that the stream must acknowledge, and when the wait times out."""
 
     notice: int
     deadline_s: float
@@ -78,7 +81,10 @@ class _Awaited(NamedTuple):
 
 
 class _Owed(NamedTuple):
-    """An acknowledgement for which no change waits. `then` is called if it arrives."""
+    """An acknowledgement that a stream owes although no change waits for it: a ping's, or one that has missed its deadline.
+
+    `then` is called if it arrives.
+    """
 
     notice: int
     since_s: float  # in attentive time
@@ -102,11 +108,14 @@ class Acknowledgements:
         delayed: Callable[[list[Stream], float], None] = lambda streams, seconds: None,
         index: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`clock`: monotonic seconds. `too_slow` ends the stream of a client that does not acknowledge. `delayed` is told for
-        how many more seconds slow streams have kept changes waiting. `index`: of the last applied entry."""
+        """Create an empty table. `clock` returns monotonic seconds, and `index` the index of the last applied entry.
+
+        `too_slow` must end the stream of a client that does not acknowledge. `delayed` is called with the slow streams, and the
+        seconds for which they have delayed changes since the previous call.
+        """
         self._index = index
         self._delayed = delayed
-        self._looked_s = clock()
+        self._checked_s = clock()
         self._attentive_s = 0.0
         self.is_overloaded: Callable[[], bool] = lambda: False
         self._owed: dict[Stream, _Owed] = {}
@@ -115,7 +124,7 @@ class Acknowledgements:
         self._changes: OrderedDict[tuple[int, int], _Unacknowledged] = OrderedDict()
         self._pending: dict[Subject, _Countdown] = {}  # each ends when all changes of its subject are acknowledged
         self._waiting: dict[Stream, _Waiting] = {}
-        self.own_seqs: Final = itertools.count(-1, -1)  # to wait for acknowledgements without a session's change
+        self.own_seqs: Final = itertools.count(-1, -1)  # negative seqs, for waits that belong to no session's change
 
     @property
     def unfinished(self) -> int:
@@ -139,27 +148,39 @@ class Acknowledgements:
     ) -> None:
         """Make an applied operation wait for these streams to acknowledge its queued invalidations.
 
-        exclusive the streams prepare this lease instead
-        moved     the files that have lost a name
-        subjects  what the operation has changed
-        earlier   more subjects for whose changes it must wait
+        `exclusive` is set if the invalidations prepare that lease instead of reporting a change. `moved` has the files that
+        lost a name, and `subjects` what the operation has changed. It also waits for the pending changes of the subjects in
+        `earlier`.
         """
         now_s, pending = self.clock(), self._pending
-        waiting = [one for one in streams if one.acknowledges and one.session != session and one.awaited_until_s(now_s) > now_s]
-        before = self._countdowns([*earlier, *(subject for subject in subjects if subject[1] != LISTING)]) if pending else ()
-        if not (waiting or before):
+        # A client whose lease has expired no longer uses its caches, so the change need not wait for it.
+        waiting = [
+            stream
+            for stream in streams
+            if stream.acknowledges and stream.session != session and stream.awaited_until_s(now_s) > now_s
+        ]
+        # An earlier change of a subject has ended its watches, so those mounts are missing from `streams`. Unless this change
+        # waits for the earlier one, it could be answered while they still show the state before both.
+        predecessors = (
+            self._countdowns([*earlier, *(subject for subject in subjects if subject[1] != LISTING)]) if pending else ()
+        )
+        if not (waiting or predecessors):
             return
         change = _Unacknowledged(
             len(waiting), subjects, key=(session, seq), index=self._index(), since_s=self._attentive_s, moved=moved
         )
-        change.wait_for(before)
+        change.wait_for(predecessors)
         self._changes[session, seq] = change
         for subject in sorted(subjects):  # so that simulations repeat exactly
-            previous, pending[subject] = pending.get(subject), change
-            if previous is not None and previous not in before:
+            previous = pending.get(subject)
+            pending[subject] = change
+            if previous is not None and previous not in predecessors:
+                # The two changes do not wait for each other, so the newer may finish first. A read of the subject must still
+                # wait for both (invariant L12).
                 pending[subject] = both = _Countdown(0, (subject,))
                 both.wait_for((previous, change))
         for stream in waiting:
+            # The deadline is fixed now. Otherwise a client that renews but never acknowledges could delay the change forever.
             awaited = _Awaited(stream.next_notice, stream.awaited_until_s(now_s), change)
             self._waiting.setdefault(stream, OrderedDict())[change] = awaited
             stream.awaited(session, seq, exclusive)
@@ -179,8 +200,10 @@ class Acknowledgements:
             then()
 
     def ping(self, stream: Stream, then: Callable[[], None]) -> None:
-        """Call `then` when the client has acknowledged everything up to now, or else end its stream. This replaces an earlier
-        ping."""
+        """Request an acknowledgement of everything sent so far, and call `then` when it arrives.
+
+        If it does not arrive in time, the stream is ended. This replaces an earlier ping.
+        """
         stream.ask_for_acknowledgement()
         self._owed[stream] = _Owed(stream.next_notice, self._attentive_s, then)
 
@@ -196,25 +219,32 @@ class Acknowledgements:
         else:
             change.answers.append(answer)
 
-    def then(self, session: int, seq: int, go_on: Callable[[float], None]) -> None:
-        """Call `go_on` once a change is acknowledged. It gets the seconds until all cached opens have sent an Open, or 0."""
+    def then(self, session: int, seq: int, callback: Callable[[float], None]) -> None:
+        """Call `callback` once a change is acknowledged.
+
+        Its argument is how many seconds the clients may still need to report their cached opens, or 0 if they announced none.
+        """
         change = self._changes.get((session, seq))
         if change is None:
-            go_on(0.0)
+            callback(0.0)
         else:
-            change.answers.append(lambda: go_on(change.holds_s))
+            change.answers.append(lambda: callback(change.holds_s))
 
     def acknowledge(self, stream: Stream, notice: int, *, holds_follow: bool = False) -> None:
-        """Record that a client has acknowledged all invalidations up to that frame. `holds_follow`: as in ClientFrame."""
+        """Record that a client has acknowledged all invalidations up to `notice`.
+
+        `holds_follow` means that it has opened an invalidated file from its cache, and that the Open follows.
+        """
         while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).notice <= notice:
             self._acknowledge(stream, oldest.change, holds_follow)
         if stream in self._owed and self._owed[stream].notice <= notice:
             self._owed.pop(stream).then()
 
     def moved_until(self, stream: Stream, notice: int) -> list[int]:
-        """The files that have lost a name in the changes that `acknowledge` would acknowledge."""
+        """Return the files that have lost a name in the changes that wait for this stream, up to `notice`."""
         waiting = self._waiting.get(stream, _Waiting()).values()
-        return [ino for one in itertools.takewhile(lambda one: one.notice <= notice, waiting) for ino in one.change.moved]
+        covered = itertools.takewhile(lambda awaited: awaited.notice <= notice, waiting)
+        return [ino for awaited in covered for ino in awaited.change.moved]
 
     def acknowledge_change(self, stream: Stream, session: int, seq: int, *, holds_follow: bool) -> None:
         """Record a proxy's acknowledgement of one change. Earlier ones may still wait for a slow mount there."""
@@ -229,28 +259,32 @@ class Acknowledgements:
             self._finish(change)
 
     async def run(self) -> None:
-        """Call `look` whenever it is due."""
+        """Call `check_deadlines` whenever it is due, until cancelled."""
         while True:
-            due_s = self.look()
+            due_s = self.check_deadlines()
             await asyncio.sleep(due_s)
 
-    def look(self) -> float:
+    def check_deadlines(self) -> float:
         """Stop waiting for leases that have ended, and penalize slow clients. Returns the seconds until the next call."""
         now_s = self.clock()
-        passed_s = 0.0 if self.is_overloaded() else min(now_s - self._looked_s, TICK_S)
-        self._looked_s = now_s
-        self._attentive_s += passed_s
+        # The cap keeps a stall or an overload of this server from counting against clients, whose acknowledgements may be
+        # waiting unread.
+        elapsed_s = 0.0 if self.is_overloaded() else min(now_s - self._checked_s, TICK_S)
+        self._checked_s = now_s
+        self._attentive_s += elapsed_s
         slow_since_s = self._attentive_s - SLOW_S
         slow = [stream for stream, waiting in self._waiting.items() if _oldest(waiting).change.since_s < slow_since_s]
-        self._delayed(slow, passed_s)
+        self._delayed(slow, elapsed_s)
         for stream in [stream for stream, waiting in self._waiting.items() if _oldest(waiting).deadline_s <= now_s]:
             while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).deadline_s <= now_s:
+                # The lease has expired, so the change may be answered. The stream still owes the acknowledgement; otherwise a
+                # client that never sends one would stay connected and delay later changes too.
                 self._owed.setdefault(stream, _Owed(oldest.notice, oldest.change.since_s))
                 self._acknowledge(stream, oldest.change, False)
         for stream in [stream for stream, owed in self._owed.items() if owed.since_s + TRUSTED_S <= self._attentive_s]:
             del self._owed[stream]
             self._too_slow(stream)
-        due_s = TICK_S if self._waiting or self._owed else _LOOK_S
+        due_s = TICK_S if self._waiting or self._owed else _IDLE_CHECK_S
         return min([due_s, *(_oldest(waiting).deadline_s - now_s for waiting in self._waiting.values())])
 
     def _acknowledge(self, stream: Stream, change: _Unacknowledged, holds_follow: bool) -> None:
@@ -263,7 +297,7 @@ class Acknowledgements:
         self._finish(change)
 
     def _finish(self, change: _Unacknowledged) -> None:
-        """Count one stream's acknowledgement of a change. After the last one, answer all that has waited for the change."""
+        """Count one stream's acknowledgement of a change. After the last one, run the callbacks that wait for the change."""
         due: deque[_Countdown] = deque([change])  # not recursive: thousands of changes of one directory can form a chain
         while due:
             countdown = due.popleft()
@@ -273,6 +307,7 @@ class Acknowledgements:
             if isinstance(countdown, _Unacknowledged) and self._changes.get(countdown.key) is countdown:
                 del self._changes[countdown.key]
             for subject in countdown.subjects:
+                # A later change may have replaced this countdown, and the subject must stay pending for that change.
                 if self._pending.get(subject) is countdown:
                     del self._pending[subject]
             for answer in countdown.answers:

@@ -18,7 +18,7 @@ from keelfs.metaserver.session.streams import Stream, StreamBudget
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 
-#: Calls under way at this node: of one name, and of one user of a certificate or a token.
+#: Limits on the calls running at this node: per name, and per user of a certificate or token.
 NAME_CALLS_MAX: Final = 64
 USER_CALLS_MAX: Final = 8
 REQUEST_BYTES_MAX: Final = 2 * wire.PATH_BYTES_MAX
@@ -29,7 +29,7 @@ EncodedReplies = AsyncGenerator[bytes, None]
 
 class _RunningCall(NamedTuple):
     permit: Permit
-    asked: asyncio.Queue[int]  # the id of the request for the next reply
+    request_ids: asyncio.Queue[int]  # the id of the request for the next reply
     task: asyncio.Task[None]
 
 
@@ -47,17 +47,17 @@ class AdminCalls:
             self._begin(stream, permit, request.admin_call)
         if (call := self._calls.get(stream)) is None:
             raise FsError(errno.EAGAIN, "the connection to the servers broke; repeat the command")
-        if call.asked.full():
+        if call.request_ids.full():
             raise FsError(errno.EBUSY, "another request already waits for the call's next reply")
-        call.asked.put_nowait(request.id)
+        call.request_ids.put_nowait(request.id)
 
     def leave(self, stream: Stream) -> None:
-        """End the call of a stream that has ended."""
+        """Cancel the call of a stream that has ended."""
         if (call := self._calls.pop(stream, None)) is not None:
             call.task.cancel()
 
-    def _begin(self, stream: Stream, permit: Permit, asked: pb.AdminCall) -> None:
-        if asked.method not in self.methods or len(asked.request) > REQUEST_BYTES_MAX:
+    def _begin(self, stream: Stream, permit: Permit, message: pb.AdminCall) -> None:
+        if message.method not in self.methods or len(message.request) > REQUEST_BYTES_MAX:
             raise FsError(errno.EINVAL, f"the call is unknown or too large; a session may call {', '.join(self.methods)}")
         if stream in self._calls:
             raise FsError(errno.EBUSY, "the session's last call has not ended")
@@ -65,19 +65,19 @@ class AdminCalls:
         if same_user >= USER_CALLS_MAX or not stream.budget.has_capacity(self._count, NAME_CALLS_MAX):
             raise FsError(errno.EAGAIN, "too many commands are running; end a `keelfs watch`, or try again later")
         queue = asyncio.Queue[int](1)
-        task = self._tasks.start(self._run(stream, queue, self.methods[asked.method](permit, asked.request)))
+        task = self._tasks.start(self._run(stream, queue, self.methods[message.method](permit, message.request)))
         self._calls[stream] = _RunningCall(permit, queue, task)
 
     def _count(self, budget: StreamBudget, users: tuple[int, ...] | None = None) -> int:
-        """The calls that count in a budget: all, or those of these users."""
+        """Count the running calls in a budget, or only those of `users` if they are given."""
         calls = self._calls.items()
         return sum(budget in stream.budget.levels and users in (None, call.permit.grant.users) for stream, call in calls)
 
-    async def _run(self, stream: Stream, asked: asyncio.Queue[int], replies: EncodedReplies) -> None:
+    async def _run(self, stream: Stream, request_ids: asyncio.Queue[int], replies: EncodedReplies) -> None:
         response = pb.Response()
         async with contextlib.aclosing(replies):
             while not (response.eof or response.errno):
-                request_id = await asked.get()
+                request_id = await request_ids.get()
                 await stream.lane.share.turn(stream.lane.token)
                 response = await _next_of(replies)
                 response.id = request_id

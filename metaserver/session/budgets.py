@@ -1,4 +1,4 @@
-"""What all sessions of one identity may have together, and the parts of its tokens (owners.py).
+"""Limits the resources of all sessions of one identity together, and divides them among its tokens (owners.py).
 
 Open files, locks and watches are summed up once a second instead of with each request, so an identity can exceed those limits
 by a second's worth. Administrators have a share of the time like others, but no limits on these sums. Their tokens and their
@@ -34,11 +34,11 @@ _log = get_logger(__name__)
 WATCHES_MAX: Final = 1 << 22
 OPEN_MAX: Final = 1 << 20
 LOCKS_MAX: Final = 1 << 18
-#: Journals and resumed sessions cannot be refused. Above this number of open files, sessions are closed.
+#: Opens in journals and resumes cannot be refused, so above this number of open files, sessions are closed.
 OPEN_FENCED: Final = 2 * OPEN_MAX
 SURVEY_S: Final = 1.0
 _EVICTIONS_PER_SURVEY: Final = 1 << 16
-_SESSIONS_PER_SURVEY: Final = 512  # with more, surveys are less frequent
+_SESSIONS_PER_SURVEY: Final = 512  # with more sessions than this, surveys are less frequent
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,14 +51,15 @@ class Budgets:
     locks: LockCounts
     interest: CacheInterest
     _by_name: dict[str, StreamBudget] = field(default_factory=dict)
-    _parts: dict[tuple[StreamBudget, TokenOwner], StreamBudget] = field(default_factory=dict)  # a directory's has no label
+    # The budgets of directories and tokens, by enclosing budget and owner. The owner of a directory's budget has no label.
+    _parts: dict[tuple[StreamBudget, TokenOwner], StreamBudget] = field(default_factory=dict)
     _throttles: dict[Hashable, Throttle] = field(default_factory=dict)
-    _connected: set[StreamBudget] = field(default_factory=set)  # of identities
-    _places: set[StreamBudget] = field(default_factory=set)  # with streams: those of directories, and of certificates
+    _connected: set[StreamBudget] = field(default_factory=set)  # the identities that have streams
+    _places: set[StreamBudget] = field(default_factory=set)  # the directories and certificates that have streams
     _ended: deque[tuple[float, Stream]] = field(default_factory=deque)
 
     def of(self, caller: RemoteCaller) -> StreamBudget:
-        """The narrowest budget. Keep it only while it counts a stream or an attach."""
+        """Return the caller's narrowest budget. It may be discarded once it counts no stream or attach, so do not keep it."""
         budget = self._of_identity(caller)
         owner = owner_of(caller)
         for part in (TokenOwner(owner.place), owner) if owner != CERTIFICATE else ():
@@ -68,12 +69,15 @@ class Budgets:
         return budget
 
     def _of_identity(self, caller: RemoteCaller) -> StreamBudget:
-        own = self._named(caller.name, caller)
-        return self._named(f"{caller.name}/", caller) if own.is_admin and caller.limit is not None else own
+        budget = self._named(caller.name, caller)
+        return self._named(f"{caller.name}/", caller) if budget.is_admin and caller.limit is not None else budget
 
     def throttle_of(self, caller: RemoteCaller, session: int) -> Throttle:
-        """The client's throttle. All its streams must have the same share, because a result wakes only the lanes of its own
-        share. The name is not enough for that: an administrator has two shares."""
+        """Return the client's throttle, creating it if necessary.
+
+        All streams of a throttle must have the same share, because a result wakes only the lanes of its own share. So the key
+        contains the share instead of the name: an administrator has two shares.
+        """
         client = session if caller.insecure else (self._of_identity(caller).share, owner_of(caller), caller.address)
         first_max = math.inf if caller.insecure else CHANGES_FIRST
         return self._throttles.setdefault(client, Throttle(changes_max=first_max, first_max=first_max))
@@ -89,8 +93,8 @@ class Budgets:
 
     def join(self, budget: StreamBudget, stream: Stream) -> None:
         stream.lane.throttle.streams += 1
-        for one in budget.levels:
-            one.streams.add(stream)
+        for level in budget.levels:
+            level.streams.add(stream)
         if (place := budget.levels[:2][-1]) not in self._places:
             self._places.add(place)
             self._connected.add(budget.levels[0])
@@ -106,11 +110,11 @@ class Budgets:
             _, stream = self._ended.popleft()
             stream.lane.throttle.streams -= 1
             stream.lane.release_stream()
-            for one in stream.budget.levels:
-                one.streams.discard(stream)
-                if not one.streams:
-                    self._connected.discard(one)
-                    self._places.discard(one)
+            for level in stream.budget.levels:
+                level.streams.discard(stream)
+                if not level.streams:
+                    self._connected.discard(level)
+                    self._places.discard(level)
         for key, part in tuple(self._parts.items()):
             if not part.streams and not part.attaching and part.numbers_until_s < now_s - NUMBERS_CREDIT_S:
                 del self._parts[key]
@@ -119,40 +123,47 @@ class Budgets:
         self._set_allowances()
 
     def _set_allowances(self) -> None:
-        for one in self._connected:
-            if one.share.allowance is not UNLIMITED:
-                one.share.allowance = ALONE if len(self._places) == 1 else SHARED
+        for budget in self._connected:
+            if budget.share.allowance is not UNLIMITED:
+                budget.share.allowance = ALONE if len(self._places) == 1 else SHARED
 
     # --- throttling ---
 
     def delayed(self, streams: list[Stream], seconds: float) -> None:
-        """Charge these streams for the time that others' changes have waited for them. A client that loses the right to cache
-        must attach again: with these streams, and if it goes on with others, with all."""
+        """Charge these streams for the time that other mounts' changes have waited for them.
+
+        When a client loses the right to cache, its slow streams are ended, so that they attach again without caches. If it
+        keeps causing delays, all its caching streams are ended.
+        """
         by_client: dict[Throttle, list[Stream]] = {}
         for stream in streams:
             if stream.session > 0:  # a proxy throttles its mounts itself
                 by_client.setdefault(stream.lane.throttle, []).append(stream)
-        for throttle, own in by_client.items():
-            session, now_s = self.sessions.get(own[0].session), self.clock()
+        for throttle, slow_streams in by_client.items():
+            session, now_s = self.sessions.get(slow_streams[0].session), self.clock()
             could_cache = throttle.uncached_until_s <= now_s
             delay_s = throttle.delayed(seconds, now_s)
             if delay_s <= DELAY_MAX_S:
                 continue
             if could_cache:
-                who = {"identity": session.identity, "client": session.client} if session is not None else {}
-                _log.warning("a client acknowledges too slowly, and may not cache for a while", session=own[0].session, **who)
-            for stream in own if delay_s <= 2 * DELAY_MAX_S else own[0].budget.streams:
+                log_fields = {"identity": session.identity, "client": session.client} if session is not None else {}
+                _log.warning(
+                    "a client acknowledges too slowly, and may not cache for a while",
+                    session=slow_streams[0].session,
+                    **log_fields,
+                )
+            for stream in slow_streams if delay_s <= 2 * DELAY_MAX_S else slow_streams[0].budget.streams:
                 if stream.acknowledges and stream.lane.throttle is throttle:
                     stream.end(UNCACHED)
 
     def applied(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
         """Charge the costly changes of an entry to their clients. `costs` has their CPU seconds, by position."""
         clients: dict[Throttle, tuple[int, float]] = {}
-        for at, seconds in costs.items():
-            if seconds <= ORDINARY_S * (changes := change_count(items[at].op)):
+        for position, seconds in costs.items():
+            if seconds <= ORDINARY_S * (changes := change_count(items[position].op)):
                 continue  # a run of ordinary steps, which would lower the average of the costly changes
-            if (session := self.sessions.get(items[at].session)) is not None and session.permit is not None:
-                stream = session.stream  # it keeps its share and throttle when the identity gets another role
+            if (session := self.sessions.get(items[position].session)) is not None and session.permit is not None:
+                stream = session.stream  # a stream keeps its share and throttle when its identity gets another role
                 throttle = self.throttle_of(session.permit.caller, session.id) if stream is None else stream.lane.throttle
                 count, before_s = clients.get(throttle, (0, 0.0))
                 clients[throttle] = count + changes, before_s + seconds
@@ -161,17 +172,20 @@ class Budgets:
 
     # --- sums ---
 
-    async def run(self, fence: Callable[[int, str], None], every: Callable[[], Sequence[LiveSession]]) -> None:
+    async def run(self, fence: Callable[[int, str], None], all_sessions: Callable[[], Sequence[LiveSession]]) -> None:
         while True:
-            await asyncio.sleep(SURVEY_S * (1 + len(every()) // _SESSIONS_PER_SURVEY))
-            await self.survey(fence, every())
+            await asyncio.sleep(SURVEY_S * (1 + len(all_sessions()) // _SESSIONS_PER_SURVEY))
+            await self.survey(fence, all_sessions())
 
-    async def survey(self, fence: Callable[[int, str], None], every: Iterable[LiveSession]) -> None:
-        """Enforce the limits on sums. `fence(session, why)` closes a session. `every` includes the sessions that this node
-        forwards: they open files here too."""
+    async def survey(self, fence: Callable[[int, str], None], all_sessions: Iterable[LiveSession]) -> None:
+        """Enforce each identity's limits on watches, open files and locks.
+
+        `fence(session, reason)` closes a session. `all_sessions` includes those that this node forwards, because they open
+        files here too.
+        """
         self._forget_ended()
         sessions: dict[StreamBudget, dict[int, RemoteCaller]] = {}
-        for session in every:
+        for session in all_sessions:
             if session.permit is not None:
                 sessions.setdefault(self._of_identity(session.permit.caller), {})[session.id] = session.permit.caller
         for budget in self._connected:
@@ -179,40 +193,44 @@ class Budgets:
                 if stream.is_uncached and stream.lane.throttle.uncached_until_s <= self.clock():
                     stream.end(CACHES_AGAIN)
             if not budget.is_admin:
-                self._limit_watches([one for one in budget.streams if one.ending is None])
+                self._limit_watches([stream for stream in budget.streams if stream.ending is None])
         for budget, callers in sessions.items():
             if not budget.is_admin:
                 self._limit_open_files(callers, fence)
-                await self._limit_locks(budget, {number: one for number, one in callers.items() if self.sessions.get(number)})
+                await self._limit_locks(
+                    budget, {number: caller for number, caller in callers.items() if self.sessions.get(number)}
+                )
 
     def _limit_watches(self, streams: list[Stream]) -> None:
         """Evict the oldest watches of the largest streams. Mounts that watch the same inodes share the memory for them."""
         count = self.interest.count
         if min(self.interest.watches, sum(map(count, streams))) > WATCHES_MAX:
-            for own, part in excess([(one.lane.token, one) for one in streams], count, WATCHES_MAX):
-                largest_streams = list(largest(own, count, part))
+            for token_streams, fair_part in excess([(stream.lane.token, stream) for stream in streams], count, WATCHES_MAX):
+                largest_streams = list(largest(token_streams, count, fair_part))
                 step = -(-_EVICTIONS_PER_SURVEY // max(len(largest_streams), 1))
-                self.interest.evict({stream: max(count(stream) - step, int(part) // len(own)) for stream in largest_streams})
+                self.interest.evict(
+                    {stream: max(count(stream) - step, int(fair_part) // len(token_streams)) for stream in largest_streams}
+                )
 
     def _limit_open_files(self, callers: dict[int, RemoteCaller], fence: Callable[[int, str], None]) -> None:
         count = self.open_files.count_of_session
         self.open_files.restrict(callers, False)
-        for own, _ in _excess(callers, count, OPEN_MAX):
-            self.open_files.restrict(own, True)
-        for own, part in _excess(callers, count, OPEN_FENCED):
-            for number in largest(own, count, part):
+        for token_sessions, _ in _excess(callers, count, OPEN_MAX):
+            self.open_files.restrict(token_sessions, True)
+        for token_sessions, fair_part in _excess(callers, count, OPEN_FENCED):
+            for number in largest(token_sessions, count, fair_part):
                 if count(number) > open_files.RESTRICTED_MAX:  # thousands of modest mounts are not an attack
                     fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
 
     async def _limit_locks(self, budget: StreamBudget, callers: dict[int, RemoteCaller]) -> None:
-        counts = {one: self.locks.count(one) async for one in budget.share.paced(callers)}
+        counts = {session: self.locks.count(session) async for session in budget.share.paced(callers)}
         self.locks.restrict(callers, False)
-        for own, _ in _excess(callers, counts.__getitem__, LOCKS_MAX):
-            self.locks.restrict(own, True)
+        for token_sessions, _ in _excess(callers, counts.__getitem__, LOCKS_MAX):
+            self.locks.restrict(token_sessions, True)
 
 
 def _excess(callers: dict[int, RemoteCaller], size: Callable[[int], int], limit: int) -> list[tuple[list[int], float]]:
-    """Apply `excess` to sessions, grouped by their owners."""
+    """If the sessions together reach `limit`, return the sessions of each token that has used its fair part, with that part."""
     if sum(map(size, callers)) < limit:
         return []
     return list(excess([(owner_of(caller), number) for number, caller in callers.items()], size, limit))

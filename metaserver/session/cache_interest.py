@@ -1,13 +1,13 @@
 """Keeps the mounts' caches coherent: records what each answer shows a stream, and invalidates it when an operation changes it.
 
     watches.py            what each stream may have cached
-    invalidations.py      who must be told of an operation
-    acknowledgements.py   what waits until they have been
+    invalidations.py      which streams an operation must notify
+    acknowledgements.py   the answers that wait until those streams have acknowledged
 
 Decision 0092 has the design. A snapshot needs only one watch for all its inodes, because only its deletion changes it.
 
 A stream that comes through a proxy gets no invalidations from the leader. Its watches are those of the proxy's watcher.
-If it sees only a subtree, the watcher also waits for each change of a directory that may alter what the subtree shows.
+If it sees only a subtree, each change of a directory that may alter what the subtree shows also waits for the watcher.
 """
 
 from __future__ import annotations
@@ -39,20 +39,22 @@ from keelfs.protos.session_limits import HELD_MAX
 #: A directory is contended for this long after another session has changed a name in it.
 CONTENDED_S: Final = 2.0
 _CONTENDED_MAX: Final = 1 << 16
-#: Ending a stream's watches checks every page of the table. So this fraction of the streams, or of one's watches, goes at once.
+#: Ending a stream's watches checks every page of the table, so it is done in batches: 1/_BATCH_SHARE of all streams, or of one
+#: stream's watches, at a time.
 _BATCH_SHARE: Final = 16
-#: If they change a directory, a grant may show other inodes below it.
+#: The operations that, applied to a directory, may change which inodes below it a grant shows.
 _REGRANTING: Final = types_that(Does.REGRANT)
 
 
 class _LastChange(NamedTuple):
-    """Who last changed a directory's names and when, and when another session last did."""
+    """The session that last changed a directory's names, and when. `other_s` is the last change by any other session."""
 
     session: int = 0
     at_s: float = -math.inf
     other_s: float = -math.inf
 
     def not_by(self, session: int) -> float:
+        """Return the time of the last change by a session other than `session`."""
         return self.other_s if session == self.session else self.at_s
 
 
@@ -69,8 +71,11 @@ class CacheInterest:
         open_files: OpenFiles,
         is_leased: Callable[[Item, Result], bool] = lambda item, result: False,
     ) -> None:
-        """`watches_max`: for each stream. `is_leased`: whether a change was made under an exclusive lease, so that no other
-        stream has the old state."""
+        """Create an empty table that allows each stream `watches_max` watches.
+
+        `is_leased` returns whether a change was made under an exclusive lease, in which case no other stream has cached the old
+        state.
+        """
         #: Set only at a proxy. It gets the subjects of each change in a volume that has streams here.
         self.on_change: Callable[[Collection[Subject]], None] | None = None
         self._is_leased = is_leased
@@ -78,10 +83,10 @@ class CacheInterest:
         self._acknowledgements = acknowledgements
         self._open_files = open_files
         self._table = WatchTable()
-        self._current: Invalidations | None = None  # of the operation that is being observed, or of its run
+        self._current: Invalidations | None = None  # collected for the operation or run that is being observed
         self._streams: dict[int, Stream] = {}  # by slot
-        self._taken = 0  # the bits of all streams, and `_left`
-        self._left = 0  # the bits of streams that have ended, which are still in the table
+        self._used_bits = 0  # the bits of all streams, including `_ended_bits`
+        self._ended_bits = 0  # the bits of streams that have ended, which are still in the table
         self._volumes: dict[int, int] = {}  # volume -> bits of its streams
         self._proxies: dict[int, dict[Stream, ProxyWatches]] = {}  # by volume
         self._sessions: dict[int, Stream] = {}
@@ -102,18 +107,18 @@ class CacheInterest:
 
     def watchers(self, inode: Inode) -> set[int]:
         """The sessions with a shared lease on an inode: they may have cached its attributes, contents or entries."""
-        own = self._table.of(inode.ino)
-        streams = own.inode | own.of_entries | self._table.of(inode.parent).covering(inode.ino)
-        return {self._streams[slot].session for slot in slots(streams & ~self._left)}
+        watchers = self._table.of(inode.ino)
+        streams = watchers.inode | watchers.of_entries | self._table.of(inode.parent).covering(inode.ino)
+        return {self._streams[slot].session for slot in slots(streams & ~self._ended_bits)}
 
     # --- streams ---
 
     def join(self, stream: Stream) -> None:
         """Start sending the stream invalidations for what it watches."""
         if stream.watcher is None:
-            stream.bit = bit = ~self._taken & (self._taken + 1)  # the lowest free one
+            stream.bit = bit = ~self._used_bits & (self._used_bits + 1)  # the lowest free bit
             stream.slot = bit.bit_length() - 1
-            self._taken |= bit
+            self._used_bits |= bit
             self._streams[stream.slot] = stream
             self._volumes[stream.volume] = self._volumes.get(stream.volume, 0) | bit
         elif stream.guard is not None and not stream.guard.subtree.is_whole and (proxy := self._proxy_of(stream)):
@@ -123,11 +128,13 @@ class CacheInterest:
             self._watch_snapshot(stream, catalog.slot_of(stream.snapshot))
 
     def join_proxy(self, watcher: Stream, *, everything: bool) -> None:
-        """Make changes wait for a proxy: those of `everything` in the watcher's volume, or those of what it watches."""
+        """Make changes wait for a proxy: all changes in the watcher's volume if `everything`, and otherwise those
+        it watches.
+        """
         self._proxies.setdefault(watcher.volume, {})[watcher] = ProxyWatches(self._watches_max, None if everything else set())
 
     def leave(self, stream: Stream) -> None:
-        """Remove a stream that has ended, or a proxy's watcher. Repeating this does no harm."""
+        """Remove a stream that has ended, or a proxy's watcher. This is idempotent."""
         bit, stream.bit = stream.bit, 0
         if self._sessions.get(stream.session) is stream:
             del self._sessions[stream.session]
@@ -139,13 +146,14 @@ class CacheInterest:
         if remaining := self._volumes.pop(stream.volume) ^ bit:
             self._volumes[stream.volume] = remaining
         if self._table.counts[stream.slot]:
-            self._left |= bit
+            # The bit stays reserved until its watches are removed, or a new stream would inherit them.
+            self._ended_bits |= bit
         else:
-            self._taken ^= bit
-        if self._left.bit_count() > len(self._streams) // _BATCH_SHARE:
-            self._table.remove_streams(self._left)
-            self._taken ^= self._left
-            self._left = 0
+            self._used_bits ^= bit
+        if self._ended_bits.bit_count() > len(self._streams) // _BATCH_SHARE:
+            self._table.remove_streams(self._ended_bits)
+            self._used_bits ^= self._ended_bits
+            self._ended_bits = 0
 
     def _proxy_of(self, stream: Stream) -> ProxyWatches | None:
         return self._proxies.get(stream.volume, {}).get(stream.watcher or stream)
@@ -157,22 +165,29 @@ class CacheInterest:
         self._watch_inode(stream, inode.ino, inode.parent)
 
     def saw_open(self, stream: Stream, inode: Inode) -> None:
-        """Like `saw`, for an open. If a directory watch covers the file, its end would cost the mount a request."""
+        """Record that the stream has opened an inode.
+
+        This also adds credit to a directory watch that covers the file, because ending that watch would cost the mount a
+        request.
+        """
         if self._table.of(inode.parent).covering(inode.ino) & stream.bit:
             self._table.watch_directory(stream.bit, inode.parent, credit=1)
         self.saw(stream, inode)
 
     def watch_inode(self, stream: Stream, ino: int) -> None:
-        """Like `saw`, but the watch outlasts that of the inode's directory. This is for open files."""
-        # The mount would ask again at once for an evicted watch on an open file, so these must not cause evictions.
+        """Give the stream a watch on the inode itself, which outlasts any watch on its directory. This is for open files."""
+        # A mount immediately requests an evicted watch on an open file again. So these watches raise the limit, or each would
+        # evict another one in an endless loop.
         stream.extra_watches = min(stream.extra_watches + 1, HELD_MAX)
         self._watch_inode(stream, ino, 0)
 
     def saw_name(self, stream: Stream, directory: int, name: bytes, inode: Inode | None = None) -> None:
-        """Record that the stream was told whether a name exists. `inode`: what a lookup has found."""
+        """Record that the stream has learned whether a name exists. `inode` is the result of a successful lookup."""
         if not self._watch_in_bulk(stream, directory):
-            table, is_watched = self._table, self._table.of(directory).directory & stream.bit
+            table = self._table
+            is_watched = table.of(directory).directory & stream.bit
             if not is_watched and self._is_contended(directory, stream.session):
+                # A directory watch would notify this mount of every name that the other mounts change here.
                 table.watch_name(stream.bit, directory, name[: NAME_MAX + 1])
             elif not is_watched or inode is not None:
                 table.watch_directory(stream.bit, directory, credit=int(inode is not None))
@@ -181,9 +196,14 @@ class CacheInterest:
             self.saw(stream, inode)
 
     def saw_listing(self, stream: Stream, directory: int, linked: Iterable[int] = ()) -> None:
-        """Record that the stream may know any entry of a directory. `linked`: the inodes among them with another `parent`."""
+        """Record that the stream may have cached any entry of a directory.
+
+        `linked` has the listed inodes with another `parent`, which need their own watches.
+        """
         if not self._watch_in_bulk(stream, directory):
             self._table.watch_directory(stream.bit, directory, credit=1)
+            # The listing also shows the children that the directory watch excludes. Without their own watches, their next
+            # change would not be invalidated (invariant L11).
             linked = (*linked, *self._table.of(directory).excluded)
             self._enforce_limit(stream)
         for ino in linked:
@@ -196,7 +216,10 @@ class CacheInterest:
             self._enforce_limit(stream)
 
     def _watch_in_bulk(self, stream: Stream, ino: int, parent: int = 0) -> bool:
-        """Watch the inode as part of a snapshot, or through the stream's proxy. False: it needs an entry in the table."""
+        """Watch the inode as part of a snapshot, or through the stream's proxy.
+
+        Returns False if neither applies, so that the caller must add a watch to the table.
+        """
         if ino >> INO_BITS and not is_list(ino):
             self._watch_snapshot(stream, ino >> INO_BITS)
             return True
@@ -225,7 +248,9 @@ class CacheInterest:
         invalidations = Invalidations(self._table, self._streams, {})
         for ino, streams in self._table.oldest(excess):
             invalidations.end_watches(streams, ino)
-        self._await(invalidations, 0, next(self._acknowledgements.own_seqs))
+        # The mounts use their cached copies until they acknowledge. Later changes find no watches, so they must wait for this
+        # eviction instead (invariant L11).
+        self._await_acknowledgements(invalidations, 0, next(self._acknowledgements.own_seqs))
 
     # --- operations ---
 
@@ -237,7 +262,7 @@ class CacheInterest:
 
     def _on_applied(self, invalidate: Invalidate, item: Item, result: Result) -> None:
         """Send invalidations to the other streams, and record what the author learns from the result."""
-        # The operation did not name these, so its author is told too.
+        # These are side effects that the operation did not name, so its author needs invalidations too.
         for directory, name in result.arrivals:
             self._invalidations(directory.volume).name_changed(self._volumes.get(directory.volume, 0), directory, name)
         for survivor, parent in result.survivors:
@@ -246,19 +271,20 @@ class CacheInterest:
         if (inode := result.inode) is not None:
             others = self._volumes.get(inode.volume, 0) & ~(0 if author is None else author.bit)
             is_shared = others or inode.volume in self._proxies or (author and self._is_proxy and not item.at_ns)
-            # A repeated seq changes nothing, and nobody has checked that its operation is that of the result.
+            # A resent seq changes nothing. Its operation was never compared with the stored result, so it must not decide what
+            # is invalidated.
             if is_shared and not result.again and not self._is_leased(item, result):
                 invalidate(self._invalidations(inode.volume), others, item.op, result)
                 self._note_change(item, result, inode)
             if author is not None:
-                self._shown(author, item, result, inode)
+                self._watch_result(author, item, result, inode)
         if self._current is not None and not item.is_step:  # a run waits for the acknowledgements of all its steps
             invalidations, self._current = self._current, None
             if self.on_change is not None:
                 self.on_change(invalidations.subjects)
             if not item.seq:
                 invalidations.subjects.add(SERVICE)
-            self._await(invalidations, item.session, item.seq or next(self._acknowledgements.own_seqs))
+            self._await_acknowledgements(invalidations, item.session, item.seq or next(self._acknowledgements.own_seqs))
 
     def _invalidations(self, volume: int) -> Invalidations:
         if self._current is None:
@@ -274,7 +300,7 @@ class CacheInterest:
             invalidations = self._invalidations(inode.volume)
             invalidations.notified.update([proxy for proxy, watches in invalidations.proxies.items() if watches.has_subtrees])
 
-    def _shown(self, author: Stream, item: Item, result: Result, inode: Inode) -> None:
+    def _watch_result(self, author: Stream, item: Item, result: Result, inode: Inode) -> None:
         """Record what the author can cache from the result: the operation's names, their directories, and the inodes."""
         op: Any = item.op
         parent = result.parent
@@ -282,32 +308,52 @@ class CacheInterest:
             self.saw(author, parent)
             self.saw_name(author, parent.ino, getattr(op, "name", b""))
             if type(op) is ops.Rename:
-                self.saw(author, target := result.parent2 or parent)
+                target = result.parent2 or parent
+                self.saw(author, target)
                 self.saw_name(author, target.ino, op.name2)
         if type(op) is ops.MkDir:
             self.saw_listing(author, inode.ino)  # the author knows that it is empty, without ever listing it
-        for shown in (inode,) if result.other is None else (inode, result.other):
-            if not item.at_ns and parent is not None and (result.parent2 is not None or shown.parent != parent.ino):
-                self._watch_inode(author, shown.ino, 0)  # until it has the answer, it would not know which watch covers it
+        for result_inode in (inode,) if result.other is None else (inode, result.other):
+            if not item.at_ns and parent is not None and (result.parent2 is not None or result_inode.parent != parent.ino):
+                # Until the author has the answer, it does not know which directory watch covers this inode, and would keep the
+                # inode cached if that watch ended. So the inode gets its own watch.
+                self._watch_inode(author, result_inode.ino, 0)
             # Under a lease, the mount forgets a file that it removes, unless that is open.
-            elif not (item.at_ns and is_removed(shown)) or self._is_proxy or self._open_files.is_open(item.session, shown.ino):
-                self.saw(author, shown)
+            elif (
+                not (item.at_ns and is_removed(result_inode))
+                or self._is_proxy
+                or self._open_files.is_open(item.session, result_inode.ino)
+            ):
+                self.saw(author, result_inode)
 
-    def _await(self, invalidations: Invalidations, session: int, seq: int, exclusive: Exclusive | None = None) -> None:
-        """Make a change wait for its invalidations, and keep the files that it has moved until then (invariant L6)."""
+    def _await_acknowledgements(
+        self, invalidations: Invalidations, session: int, seq: int, exclusive: Exclusive | None = None
+    ) -> None:
+        """Make a change wait until its invalidations are acknowledged.
+
+        Until then, the files that have lost a name are presumed open (invariant L6).
+        """
         acknowledgements, subjects = self._acknowledgements, invalidations.subjects
+        # A mount whose watch has just ended gets no invalidation of this change, but uses its cache until it acknowledges the
+        # end. So the change waits for that acknowledgement too (invariant L11).
         earlier = [(ino, WATCHES) for ino in self._forgetting.keys() & invalidations.watched] if self._forgetting else []
         if exclusive is not None:
+            # An exclusive lease waits for all pending changes in its directory, or another mount could still have cached
+            # something that the lease covers (invariant L1).
             earlier.append((exclusive.inodes[0], LISTING))
         moved = [ino for ino, _, _ in invalidations.moved]
         acknowledgements.notified(session, seq, invalidations.notified, exclusive, moved, subjects, earlier)
         if (author := self._sessions.get(session)) is not None and author in invalidations.notified:
             # A change does not wait for its own author, but later ones must.
-            self._await(replace(invalidations, notified={author}, moved=[]), 0, next(acknowledgements.own_seqs))
+            self._await_acknowledgements(
+                replace(invalidations, notified={author}, moved=[]), 0, next(acknowledgements.own_seqs)
+            )
         if not acknowledgements.is_unacknowledged(session, seq):
             return
         for ino, sessions in invalidations.ended:
             self._forgetting.setdefault(ino, []).append(sessions)
+        # A mount may have opened the file from its cache, and not have reported that yet. Without the presumption, the leader
+        # could free a removed file that a program has open.
         for ino, parent, sessions in invalidations.moved:
             for openers in filter(None, (sessions, *self._forgetting.get(parent, ()))):
                 acknowledgements.then(session, seq, partial(_call_after, self._open_files.presume(ino, openers)))
@@ -335,7 +381,8 @@ class CacheInterest:
 
     def _on_swept(self, item: Item, result: Result) -> None:
         assert isinstance(item.op, ops.Sweep)
-        self._on_applied(nothing, item, result)  # first: the watches on deleted directories may cover surviving files
+        # Invalidate before dropping any watches, because those on deleted directories may cover files that survive.
+        self._on_applied(nothing, item, result)
         self._drop_deleted(result.deleted, [item.op.volume])
 
     def _on_reaped(self, item: Item, _: Result) -> None:
@@ -351,7 +398,7 @@ class CacheInterest:
     def _drop_watches(self, inodes: Collection[int], volumes: Iterable[int]) -> None:
         """Drop the watches on inodes that no longer exist, which no change would ever end."""
         for ino in filter(self._table.has, inodes):
-            self._table.end_all_watches(self._taken, ino)
+            self._table.end_all_watches(self._used_bits, ino)
         for volume in volumes:
             for watches in self._proxies.get(volume, {}).values():
                 watches.forget(inodes)
@@ -359,11 +406,14 @@ class CacheInterest:
     def make_exclusive(
         self, session: int, directory: Inode, files: list[Inode], worth: int, then: Callable[[bool], None]
     ) -> None:
-        """Have the other streams drop a directory, its names and the attributes of these files, before `session` gets an
-        exclusive lease. They keep the files' pages, which the next open checks.
+        """Invalidate the other streams' caches of a directory, before `session` gets an exclusive lease on it.
 
-        Afterwards call `then` with whether the lease must be refused, because another mount is using the directory, or would
-        need more than `worth` requests to fill its cache again."""
+        They drop the directory, its names and the attributes of `files`. They keep the files' pages, which the next open
+        revalidates.
+
+        Afterwards, `then` is called with True if the lease must be refused, because another mount is using the directory, or
+        would need more than `worth` requests to refill its cache.
+        """
         leaseholder, watchers = self._sessions.get(session), self._table.of(directory.ino)
         others = self._volumes.get(directory.volume, 0) & ~(0 if leaseholder is None else leaseholder.bit)
         if watchers.directory & others and watchers.credit > worth * watchers.directory.bit_count():
@@ -376,10 +426,12 @@ class CacheInterest:
             self.saw_listing(leaseholder, directory.ino)
         for inode in (directory, *files) if others or invalidations.proxies else ():
             invalidations.notify_watchers(others, inode, inode.parent)
-        if leaseholder is not None:  # it keeps the attributes even if the lease is refused
+        if leaseholder is not None:  # it caches the attributes even if the lease is refused
             self.saw(leaseholder, directory)
         seq = next(self._acknowledgements.own_seqs)
-        self._await(invalidations, session, seq, Exclusive([inode.ino for inode in (directory, *files)], worth))
+        self._await_acknowledgements(
+            invalidations, session, seq, Exclusive([inode.ino for inode in (directory, *files)], worth)
+        )
         self._acknowledgements.then(session, seq, lambda holds_s: then(holds_s > 0))
 
 

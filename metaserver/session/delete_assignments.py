@@ -1,4 +1,4 @@
-"""Assignments from the delete queue, in memory only: which client deletes which objects.
+"""Assigns the slices of the delete queue to clients, which delete their objects. Assignments are kept in memory only.
 
 The queue is part of the state: slices that no file uses any more, each with the time at which it was queued. A client takes
 slices of its volume, deletes their objects, and removes them from the queue by an operation in the log. Assignments expire, so
@@ -8,10 +8,10 @@ Slices wait for `delay_s` before they are handed out, because readers may just h
 monotonic clock measures that time, from the moment at which the node has applied the entry. So this module records when the
 log reached which steady time, and hands out nothing in the first `delay_s` of a leadership.
 
-The queue is state that no quota counts. So each announcement also surveys a part of it. A volume with a capacity takes no new
-data while its clients leave too many slices in the queue, and the slices of one volume cannot hide those of another.
-Even then, each identity may add a reserve of slices, and one more for each that it deletes. So one that deletes nothing is
-refused, and the others go on.
+No quota counts the queue, so each announcement also surveys a part of it. This keeps the slices of one volume from hiding those
+of another, and measures the backlog: a volume with a capacity refuses new data while too many of its slices are queued.
+Even then, each identity may add a reserve of slices, and one more for each that it deletes. So an identity that deletes nothing
+is refused, while the others can still write.
 """
 
 from __future__ import annotations
@@ -37,22 +37,23 @@ TAKE_LIMIT: Final = 1024
 TAKE_DEFAULT: Final = 256
 ASSIGNMENT_S: Final = 60.0
 ASSIGNED_MAX: Final = 8192  # slices that may be assigned to one session at a time
-#: The same for an identity in one volume. It is below UNDELETED_FREE, so that its assignments alone cannot stop other writers.
+#: The slices that may be assigned to one identity in one volume. This is below UNDELETED_FREE, so that one identity's
+#: assignments alone cannot stop other writers.
 IDENTITY_ASSIGNED_MAX: Final = 2 * ASSIGNED_MAX
 #: Queue entries examined for one request or one announcement. The queue may be long, and this runs on the event loop.
 SCAN_MAX: Final = 4096
-#: Slices that are due and still queued, for a volume with a capacity: this many, and one for each 4 KiB of it.
+#: A volume with a capacity may have this many due slices in the queue, plus one for each 4 KiB of its capacity.
 UNDELETED_FREE: Final = 1 << 15
 #: Every mount polls the queue. After a long scan has found nothing, the requests of that volume get nothing for a while.
 _LONG_SCAN: Final = 256
-_BARREN_S: Final = 1.0
+_BACKOFF_S: Final = 1.0
 #: How many points record the log's progress within `delay_s`.
 _POINTS: Final = 16
 
 
 class _Assignment(NamedTuple):
     session: int
-    lapses_s: float
+    expires_s: float
     owner: tuple[str, int]  # the name of the identity, and the volume
 
 
@@ -84,15 +85,16 @@ class Deletes:
         self._clock = clock
         self._delay_s = delay_s
         self._points = deque([_Point(clock(), queue.log_ns())])
-        self._assignments: OrderedDict[int, _Assignment] = OrderedDict()  # in the order in which they lapse
-        self._held: dict[tuple[str, int], Counter[int]] = {}  # how many of them, by owner and session
-        self._turn: dict[int, int] = {}  # the last session notified
-        self._barren_until_s: dict[int, float] = {}  # by volume
+        self._assignments: OrderedDict[int, _Assignment] = OrderedDict()  # by slice, in order of expiry
+        self._assigned_counts: dict[tuple[str, int], Counter[int]] = {}  # by owner and session
+        self._last_notified: dict[int, int] = {}  # volume -> session
+        self._backoff_until_s: dict[int, float] = {}  # by volume
         self._surveyed = 0  # the last slice that the current survey has seen
         self._counting: Counter[int] = Counter()  # due slices by volume, in the current survey
-        self._counted: Counter[int] = Counter()  # in the one before
-        self._starts: dict[int, int] = {}  # by volume: the next request looks after this slice
-        self._owed: dict[int, Counter[str]] = {}  # by volume, while it has too many: the slices added less those deleted
+        self._counted: Counter[int] = Counter()  # due slices by volume, in the previous survey
+        self._starts: dict[int, int] = {}  # by volume: the next scan starts after this slice
+        # For volumes with too large a backlog: slices added minus deleted, by name.
+        self._owed: dict[int, Counter[str]] = {}
 
     @property
     def assigned(self) -> int:
@@ -103,24 +105,27 @@ class Deletes:
         return max(self._counting[volume], self._counted[volume])
 
     def assign(self, session: int, volume: int, limit: int, name: str = "") -> list[PendingDeletion]:
-        """Assign slices to this session: at most `limit` (0: the default), and none while it or the identity `name`
-        has its maximum."""
-        self._note()
-        self._release_lapsed()
+        """Assign up to `limit` due slices to a session, and return them.
+
+        A limit of 0 means TAKE_DEFAULT. The result is empty while the session or the identity `name` has its maximum of
+        assignments.
+        """
+        self._record_progress()
+        self._release_expired()
         now_s = self._clock()
-        if now_s < self._barren_until_s.get(volume, 0.0):
+        if now_s < self._backoff_until_s.get(volume, 0.0):
             return []
         owner = name, volume
-        held = self._held.get(owner, Counter())
-        limit = min(min(limit, TAKE_LIMIT) or TAKE_DEFAULT, ASSIGNED_MAX - held[session])
-        limit = min(limit, IDENTITY_ASSIGNED_MAX - held.total()) if name else limit
-        lapses_s = now_s + ASSIGNMENT_S
-        if limit <= 0 or not (taken := self._due(volume, limit)):
+        counts = self._assigned_counts.get(owner, Counter())
+        limit = min(min(limit, TAKE_LIMIT) or TAKE_DEFAULT, ASSIGNED_MAX - counts[session])
+        limit = min(limit, IDENTITY_ASSIGNED_MAX - counts.total()) if name else limit
+        expires_s = now_s + ASSIGNMENT_S
+        if limit <= 0 or not (deletions := self._due(volume, limit)):
             return []
-        self._held.setdefault(owner, held)[session] += len(taken)
-        for slice_ in taken:
-            self._assignments[slice_.slice] = _Assignment(session, lapses_s, owner)
-        return taken
+        self._assigned_counts.setdefault(owner, counts)[session] += len(deletions)
+        for slice_ in deletions:
+            self._assignments[slice_.slice] = _Assignment(session, expires_s, owner)
+        return deletions
 
     @property
     def handlers(self) -> Handlers:
@@ -130,48 +135,57 @@ class Deletes:
         """Drop the assignments of deleted slices."""
         assert isinstance(item.op, ops.FinishDeletes)
         for slice_ in item.op.slices:
-            if slice_ in self._assignments and (assignment := self._release(slice_)).owner[1] in self._owed:
-                self._owed[assignment.owner[1]][assignment.owner[0]] -= 1
+            if slice_ in self._assignments:
+                name, volume = self._release(slice_).owner
+                if volume in self._owed:
+                    self._owed[volume][name] -= 1
 
     def drop_session(self, session: LiveSession) -> None:
         """Release the session's assignments."""
         for slice_ in [slice_ for slice_, assignment in self._assignments.items() if assignment.session == session.id]:
             self._release(slice_)
 
-    def _release_lapsed(self) -> None:
+    def _release_expired(self) -> None:
         now_s = self._clock()
-        while self._assignments and (oldest := next(iter(self._assignments.items())))[1].lapses_s <= now_s:
-            self._release(oldest[0])
+        while self._assignments:
+            slice_, oldest = next(iter(self._assignments.items()))
+            if oldest.expires_s > now_s:
+                break
+            self._release(slice_)
 
     def _release(self, slice_: int) -> _Assignment:
         session, _, owner = assignment = self._assignments.pop(slice_)
-        held = self._held[owner]
-        held[session] -= 1
-        if not held[session]:
-            del held[session]
-        if not held:
-            del self._held[owner]
+        counts = self._assigned_counts[owner]
+        counts[session] -= 1
+        if not counts[session]:
+            del counts[session]
+        if not counts:
+            del self._assigned_counts[owner]
         return assignment
 
     def announce(self, sessions: Iterable[LiveSession]) -> None:
         """Notify connected sessions in turn, one for each TAKE_DEFAULT slices that are due. Call this regularly."""
-        self._note()
-        self._release_lapsed()
+        self._record_progress()
+        self._release_expired()
         waiting = self._survey()
         by_volume: dict[int, list[LiveSession]] = {}
         for session in sessions if waiting else ():
             if session.stream is not None and not session.is_stateless:
                 by_volume.setdefault(session.volume, []).append(session)
         for volume, due in waiting.items():
-            candidates, last = by_volume.get(volume, []), self._turn.get(volume, 0)
+            candidates, last = by_volume.get(volume, []), self._last_notified.get(volume, 0)
             in_turn = [s for s in candidates if s.id > last] + [s for s in candidates if s.id <= last]
-            for chosen in in_turn[: -(-due // TAKE_DEFAULT)]:
-                self._turn[volume] = chosen.id
-                if chosen.stream is not None:
-                    chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, TAKE_LIMIT))))
+            for recipient in in_turn[: -(-due // TAKE_DEFAULT)]:
+                self._last_notified[volume] = recipient.id
+                if recipient.stream is not None:
+                    recipient.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, TAKE_LIMIT))))
 
     def refusal(self, volume: int, txn: ReadTxn, name: str = "", slices: int = 1) -> FsError | None:
-        """The error for so many new slices of the identity `name`, if the volume's clients have left too many in the queue."""
+        """Return ENOSPC if the identity `name` may not add slices, because the volume's backlog is too large, and otherwise
+        None.
+
+        During such a backlog, the `slices` that are allowed count against the identity's reserve.
+        """
         undeleted = self.backlog(volume)
         capacity = statfs(txn, volume).settings.capacity_bytes if undeleted > UNDELETED_FREE else 0
         if not capacity or undeleted <= UNDELETED_FREE + capacity // UNIT:
@@ -183,24 +197,25 @@ class Deletes:
         return FsError(errno.ENOSPC, f"{undeleted} slices of the volume wait for deletion; a mount must delete their objects")
 
     def _survey(self) -> Counter[int]:
-        """Look at the next part of the queue. Returns how many of its slices may be assigned, by volume."""
+        """Scan the next part of the queue. Returns how many of its slices may be assigned, by volume."""
         before_ns = self._before_ns()
         part = list(islice(self._queue.to_delete(self._surveyed), SCAN_MAX))
-        free: Counter[int] = Counter()
-        for one in part:
-            if one.queued_ns <= before_ns:
-                self._counting[one.volume] += 1
-                if one.slice not in self._assignments:
-                    self._starts.setdefault(one.volume, self._surveyed)
-                    free[one.volume] += 1
+        assignable: Counter[int] = Counter()
+        for deletion in part:
+            if deletion.queued_ns <= before_ns:
+                self._counting[deletion.volume] += 1
+                if deletion.slice not in self._assignments:
+                    self._starts.setdefault(deletion.volume, self._surveyed)
+                    assignable[deletion.volume] += 1
         if len(part) == SCAN_MAX:
             self._surveyed = part[-1].slice
         else:
-            self._surveyed, self._counted, self._counting = 0, self._counting, Counter()
+            self._surveyed = 0
+            self._counted, self._counting = self._counting, Counter()
             self._starts = {volume: start for volume, start in self._starts.items() if volume in self._counted}
-        for volume in free:
-            self._barren_until_s.pop(volume, None)
-        return free
+        for volume in assignable:
+            self._backoff_until_s.pop(volume, None)
+        return assignable
 
     def _before_ns(self) -> int:
         """The time up to which queued slices are due for deletion."""
@@ -208,26 +223,29 @@ class Deletes:
         return before_ns if needed_ns is None else min(before_ns, needed_ns)
 
     def _due(self, volume: int, limit: int) -> list[PendingDeletion]:
-        """Slices of the volume that have waited long enough and are not assigned. The search continues where the last one has
-        ended, and wraps around, so its cost does not grow with the slices that others are deleting or that must stay."""
+        """Return up to `limit` unassigned slices of the volume that have waited long enough.
+
+        The scan continues where the previous one stopped, and wraps around. So its cost does not grow with the slices that
+        other clients are deleting or that are not due.
+        """
         before_ns, start = self._before_ns(), self._starts.pop(volume, 0)
         wrapped = takewhile(lambda slice_: slice_.slice <= start, self._queue.to_delete(0) if start else ())
         due: list[PendingDeletion] = []
-        seen = 0
+        scanned = 0
         for slice_ in islice(chain(self._queue.to_delete(start), wrapped), SCAN_MAX):
-            seen += 1
+            scanned += 1
             if slice_.volume == volume and slice_.queued_ns <= before_ns and slice_.slice not in self._assignments:
                 due.append(slice_)
                 self._starts[volume] = slice_.slice
                 if len(due) >= limit:
                     break
-        if not due and seen >= _LONG_SCAN:
-            self._barren_until_s[volume] = self._clock() + _BARREN_S
+        if not due and scanned >= _LONG_SCAN:
+            self._backoff_until_s[volume] = self._clock() + _BACKOFF_S
         else:
-            self._barren_until_s.pop(volume, None)
+            self._backoff_until_s.pop(volume, None)
         return due
 
-    def _note(self) -> None:
+    def _record_progress(self) -> None:
         """Record the log's current position. The newest point is replaced until it is far enough from the one before. This may
         date a position later than it was reached, never earlier."""
         points, log_ns = self._points, self._queue.log_ns()
@@ -239,7 +257,7 @@ class Deletes:
         self._settled_ns()
 
     def _settled_ns(self) -> int:
-        """The newest log timestamp whose slices have waited long enough; -1: none."""
+        """Return the newest log timestamp whose slices have waited long enough, or -1. Discards the points before it."""
         points, before_s = self._points, self._clock() - self._delay_s
         while len(points) > 1 and points[1].at_s <= before_s:
             points.popleft()

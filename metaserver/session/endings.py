@@ -17,7 +17,7 @@ class Ending(NamedTuple):
     detail: str
     errno: int = 0
     leader: str = ""
-    request: int = 0  # the id of one that must not be sent again
+    request: int = 0  # the ID of a request that must not be resent
     stays: bool = False  # the client attaches again on the same connection
     referral: tuple[str, ...] = ()  # `of` drops it: a mirror must not send its clients to the source
     junction: str = ""  # as in End

@@ -20,40 +20,45 @@ from keelfs.protos import meta_pb2
 
 
 class Forwarded(Protocol):
-    """One such mount, for the life of its stream here."""
+    """A mount whose session is forwarded, for the lifetime of its stream at this node."""
 
     @property
     def session(self) -> LiveSession: ...
 
     @property
     def barrier(self) -> ReadBarrier | None:
-        """What its reads wait for, in place of this node's barrier."""
+        """The barrier that the mount's reads wait for, in place of this node's barrier."""
 
     def amend(self, attached: meta_pb2.Attached) -> None:
-        """Put in what the session's owner has said."""
+        """Update `attached` with the answer of the session's owner."""
 
     def join(self, stream: Stream) -> None:
         """Set the mount's stream, and start forwarding."""
 
     def hear(self, frame: meta_pb2.ClientFrame) -> None:
-        """Called when a frame has arrived. This does not wait for the turn of its identity."""
+        """Called as soon as a frame arrives, without waiting for the turn of the stream's identity."""
 
     def renew(self, stream: Stream) -> bool:
-        """Handle the mount's request for a renewal. False if this node is to grant it by itself."""
+        """Handle the mount's request for a renewal. Returns False if this node must grant it itself."""
 
     def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
-        """Forward the owner's part of a frame with these requests. Returns the requests to answer here. Raises FrameError."""
+        """Forward the parts of a frame and of `requests` that the session's owner must handle.
+
+        Returns the requests that this node must answer. Raises FrameError.
+        """
 
     def leave(self) -> None:
         """Stop forwarding. The session continues until it expires."""
 
 
 class Forwarding(Protocol):
-    """All such mounts of a node."""
+    """Opens and tracks the forwarded sessions of a node."""
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
-        """Open the mount's session elsewhere; None if it gets, or has, a session of this node. `connected`: the caller without
-        its token. Raises AttachRefused."""
+        """Open the mount's session at the leader or the source. Returns None if the session is to be local.
+
+        `connected` is the caller without its token. Raises AttachRefused.
+        """
 
     def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
         """Called when a session of this node was opened, because `open` has returned None. Raises AttachRefused."""
@@ -62,13 +67,19 @@ class Forwarding(Protocol):
         """Called when the mount's stream has ended."""
 
     def reattached(self, session: int) -> None:
-        """Called when the attach after an ending that `stays` was accepted or refused. This node may lead by now."""
+        """Called when a client's new attach on a connection that was kept open (`Ending.stays`) was accepted or refused.
+
+        This node may have become the leader meanwhile.
+        """
 
 
 def watch_answer(interest: CacheInterest, txn: ReadTxn, stream: Stream, kind: str, attr: bytes) -> None:
-    """Watch an inode that the session's owner has shown the mount, and invalidate it if the state here differs already.
-    `kind`: of the request. `attr`: the encoded attributes in its answer."""
-    ino, inode = int.from_bytes(attr[:8], "little"), None  # encoded attributes begin with the number
+    """Watch an inode in a forwarded answer, and invalidate it at once if this node's state differs from the answer.
+
+    `kind` is the kind of the request, and `attr` has the encoded attributes from its answer.
+    """
+    ino = int.from_bytes(attr[:8], "little")  # encoded attributes begin with the inode number
+    inode = None
     with contextlib.suppress(CorruptState):
         inode = footprint.find(txn, ino)
     if inode is not None and kind == "open":
@@ -76,4 +87,6 @@ def watch_answer(interest: CacheInterest, txn: ReadTxn, stream: Stream, kind: st
     else:
         interest.watch_inode(stream, ino)
     if inode is None or wire.encode_attr(inode) != attr:
+        # This node may have applied a later change before the watch existed. No other invalidation would follow, and the mount
+        # would keep the stale attributes.
         stream.notify_inode(ino, True)

@@ -1,7 +1,7 @@
 """Sends the invalidations of one change, and ends the watches that they use up (watches.py).
 
-A stream that sees only a subtree hears nothing about the rest (invariant A2). If something that it watches leaves its subtree,
-the next change there ends the watch, with one notification without names.
+A stream that sees only a subtree is not notified of anything outside it (invariant A2). If a watched inode leaves the subtree,
+its next change ends the watch, with a single notification that contains no names.
 """
 
 from __future__ import annotations
@@ -27,8 +27,11 @@ _WRITING: Final = types_that(Does.WRITE)
 
 @dataclass(slots=True)
 class Invalidations:
-    """Collects what one change has to wait for. `streams`: by slot. `proxies`: their watchers in the change's volume.
-    The argument `others` always has the bits of the streams that may be notified."""
+    """Sends the invalidations of one change, and collects what the change has to wait for.
+
+    `streams` maps slots to streams, and `proxies` has the proxies' watchers in the change's volume. In all methods, `others` is
+    the bit set of the streams that may be notified.
+    """
 
     table: WatchTable
     streams: Mapping[int, Stream]
@@ -38,7 +41,7 @@ class Invalidations:
     watched: set[int] = field(default_factory=set)  # the inodes whose watches would cover the subjects
     #: The files that have lost a name, each with that name's directory and the sessions that may have opened it by the name.
     moved: list[tuple[int, int, set[int]]] = field(default_factory=list)
-    #: The inodes on which watches have ended without naming what they covered, each with the sessions that had them.
+    #: The inodes for which WatchEnded was sent, each with the notified sessions that may have cached opens.
     ended: list[tuple[int, set[int]]] = field(default_factory=list)
 
     def name_changed(self, others: int, directory: Inode, name: bytes) -> int:
@@ -46,7 +49,8 @@ class Invalidations:
         ino = directory.ino
         self.subjects.update(((ino, name), (ino, LISTING)))
         covered = self._charge(self.table.of(ino).directory & others, ino)
-        by_name, outside = self.table.end_name_watches(others, ino, name), 0
+        by_name = self.table.end_name_watches(others, ino, name)
+        outside = 0
         for slot in slots(by_name | covered):
             stream = self.streams[slot]
             if _sees(stream, directory, READ):
@@ -54,6 +58,8 @@ class Invalidations:
                 self.notified.add(stream)
             else:
                 outside |= stream.bit
+        # These streams must not learn the name (invariant A2), but must not keep a stale copy either. So they drop the whole
+        # directory.
         self.end_watches(outside, ino)
         self.notify_watchers(others, directory, directory.parent)
         return by_name & ~outside
@@ -69,38 +75,46 @@ class Invalidations:
             self.table.exclude(inode.parent, inode.ino)
 
     def parent_changed(self, others: int, inode: Inode, former_parent: int, by_name: int | None = None) -> None:
-        """Invalidate an inode whose `parent` may have changed. `by_name`: from `name_changed`, if it has lost a name."""
+        """Invalidate an inode whose `parent` may have changed. If it has lost a name, `by_name` is `name_changed`'s result."""
         self.subjects.update(((inode.ino, ATTRIBUTES), (former_parent, LISTING)))
-        # A mount that has dropped the attributes may still have a cached open to report, so it is told again.
+        # A mount that has already dropped the attributes may still have a cached open to report. Its watch is restored so that
+        # it is notified again; otherwise the file would not be presumed open there (invariant L6).
         self.table.include(former_parent, inode.ino)
         if is_removed(inode) and (with_pages := self.table.of(inode.ino).inode & others):
             self.table.watch_inode(with_pages, inode.ino)
-        told = self.notify_watchers(others, inode, former_parent, by_name=by_name)
+        recipients = self.notify_watchers(others, inode, former_parent, by_name=by_name)
         if inode.parent != former_parent:
             self.table.include(former_parent, inode.ino)
             self.child_added(others, inode)
+        # A proxy's mounts may still cache the inode, but the proxy's watch on the former parent may no longer cover it. Without
+        # a new watch, later changes would not wait for that proxy (invariant L9).
         for watches in self.proxies.values():
             if watches.covers(former_parent):
                 watches.add(inode.ino, inode.parent)
         if inode.is_reg:
-            self.moved.append((inode.ino, former_parent, {stream.session for stream in told if stream.cached_opens}))
+            self.moved.append((inode.ino, former_parent, {stream.session for stream in recipients if stream.cached_opens}))
 
     def end_watches(self, streams: int, ino: int) -> None:
-        """Have these streams forget an inode and, for a directory, its entries and their attributes."""
+        """End these streams' watches on an inode, so that they drop it and, for a directory, its entries and their
+        attributes.
+        """
         if streams:
             self._announce_end(streams, ino, self.table.of(ino).of_entries)
             self.table.end_all_watches(streams, ino)
 
     def _announce_end(self, streams: int, ino: int, with_entries: int) -> None:
         self.subjects.add((ino, WATCHES))
-        told = [self.streams[slot] for slot in slots(streams)]
-        for stream in told:
+        recipients = [self.streams[slot] for slot in slots(streams)]
+        for stream in recipients:
             stream.notify_watch_ended(ino, bool(with_entries & stream.bit))
-        self.notified.update(told)
-        self.ended.append((ino, {stream.session for stream in told if stream.cached_opens}))
+        self.notified.update(recipients)
+        self.ended.append((ino, {stream.session for stream in recipients if stream.cached_opens}))
 
     def _charge(self, streams: int, directory: int) -> int:
-        """Pay for an invalidation to each of these directory watches, or else end them. Returns those that remain."""
+        """Spend one credit of the directory for each stream's invalidation, or end their watches if the credit is too low.
+
+        Returns the streams that still watch the directory.
+        """
         if streams and not self.table.spend_credit(directory, streams.bit_count()):
             self._announce_end(streams, directory, streams)
             self.table.end_directory_watches(streams, directory)
@@ -110,31 +124,34 @@ class Invalidations:
     def notify_watchers(
         self, others: int, inode: Inode, parent: int, *, data: bool = False, by_name: int | None = None
     ) -> list[Stream]:
-        """Send InvalInode to the watchers of an inode, and to those of `parent` that cover it. Returns who was told."""
-        table, ino, keep_pages = self.table, inode.ino, inode.is_reg and not data
+        """Send InvalInode to the streams that watch an inode, directly or through `parent`. Returns the notified streams."""
+        table, ino = self.table, inode.ino
+        keep_pages = inode.is_reg and not data
         self.subjects.add((ino, ANY_CHANGE))
         self.watched.update((ino, parent))
         covered = self._charge(table.of(parent).covering(ino) & others, parent)
         direct = table.end_inode_watches(others, ino, keep_pages=keep_pages)
         # `name_changed` has checked that the grants of these streams show the directory, which the inode may have left.
         saw_it_leave = covered | by_name if by_name is not None and parent != inode.parent else 0
-        told = [proxy for proxy, watches in self.proxies.items() if watches.covers(ino, parent, inode.parent)]
+        recipients = [proxy for proxy, watches in self.proxies.items() if watches.covers(ino, parent, inode.parent)]
         outside = 0
         for slot in slots(covered | direct | (by_name or 0)):
             stream = self.streams[slot]
             if saw_it_leave & stream.bit or _sees(stream, inode):
                 stream.notify_inode(ino, data)
-                told.append(stream)
+                recipients.append(stream)
             else:
                 outside |= stream.bit
-        self.notified.update(told)
+        self.notified.update(recipients)
         self.end_watches(outside & direct, ino)
         self.end_watches(outside & covered, parent)
         if covered := covered & ~outside:
+            # Otherwise one file that keeps changing, such as a log, would use up the credit of its whole directory.
             table.exclude(parent, ino)
             if keep_pages:
+                # The mounts keep the file's pages, so the next change of its contents must still reach them.
                 table.watch_inode(covered, ino, only_pages=True)
-        return told
+        return recipients
 
 
 def is_removed(inode: Inode) -> bool:
@@ -165,7 +182,7 @@ def nothing(invalidations: Invalidations, others: int, op: Op, result: Result) -
     """Send nothing: no other stream can have cached the inode, or it has not changed. Only the author gets its attributes."""
 
 
-def _made(invalidations: Invalidations, others: int, op: _Named, result: Result) -> None:
+def _created(invalidations: Invalidations, others: int, op: _Named, result: Result) -> None:
     assert result.inode is not None
     if not result.existed and result.parent is not None:
         invalidations.name_changed(others, result.parent, op.name)
@@ -192,8 +209,8 @@ def _renamed(invalidations: Invalidations, others: int, op: ops.Rename, result: 
     assert result.inode is not None
     by_name = by_name2 = 0
     if result.parent is not None:
-        # The new name first: the kernel invalidates names in order, and a program that misses the old one looks for the new
-        # one.
+        # The new name comes first. The kernel invalidates names in order, and a program that no longer finds the old name must
+        # find the new one.
         by_name2 = invalidations.name_changed(others, result.parent2 or result.parent, op.name2)
         by_name = invalidations.name_changed(others, result.parent, op.name)
     invalidations.parent_changed(others, result.inode, op.parent, by_name)
@@ -218,15 +235,18 @@ def changes_data(op: Op) -> bool:
 
 
 def _invalidation(op: type[Op]) -> Invalidate | None:
-    """Choose the function that tells other mounts what to forget after an operation. It runs only if the result has an inode.
-    None: the service's own operation changes no name, so it has a handler of its own or needs none."""
+    """Choose the function that sends an operation's invalidations. It is called only if the result has an inode.
+
+    Returns None for the service's own operations that change no names or attributes. They have their own handlers, or need
+    none.
+    """
     does = op.declared.does
     if Does.REMOVE_NAME in does:
         return _renamed if Does.ADD_NAME in does else _removed
     if Does.ADD_NAME in does:
-        if Does.SET_ATTRIBUTES in does:  # the name may exist already, as that of a junction
+        if Does.SET_ATTRIBUTES in does:  # the name may exist already, as when a directory becomes a junction
             return _attached
-        return _made if does & (Does.MAKE_INODE | Does.COPY_TREE) else _linked
+        return _created if does & (Does.MAKE_INODE | Does.COPY_TREE) else _linked
     if op.declared.sent is None and Does.SET_ATTRIBUTES not in does:
         return None
     return _changed if does & (Does.WRITE | Does.SET_ATTRIBUTES | Does.RESIZE | Does.ADD_SLICES) else nothing

@@ -1,4 +1,4 @@
-"""The sessions that a mirror or a proxy opens for mounts without one at the source or the leader (forwarding.py).
+"""Local sessions, which a mirror or a proxy opens for mounts that have no session at the source or the leader (forwarding.py).
 
 They exist only in this node's memory; at another node, these clients start over. They can only read.
 """
@@ -18,7 +18,7 @@ FIRST_SESSION: Final = 1 << 62
 
 
 class LocalSessions:
-    """Implements SessionLog. `observers` are told as if the operations were logged."""
+    """Implements SessionLog. `observers` are notified as if the operations were logged."""
 
     def __init__(self, now_ns: int) -> None:
         self.records: Final[dict[int, SessionRecord]] = {}

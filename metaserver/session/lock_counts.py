@@ -10,9 +10,9 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lock import lock_table
 from keelfs.core.txn import ReadTxn
 
-#: Per session, waiting requests included. The requests that are being replicated are not counted.
+#: The limit per session, including waiting lock requests. Requests that are still being replicated are not counted.
 LOCKED_MAX: Final = 65536
-#: What a session may still have while its identity is at its limit.
+#: The lower limit per session that applies while its identity is at its limit.
 RESTRICTED_MAX: Final = 256
 
 
@@ -37,7 +37,9 @@ class LockCounts:
         return self.count(session) >= (RESTRICTED_MAX if session in self._restricted else LOCKED_MAX)
 
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
-        """Note whether these sessions have their token's part of their identity's limit."""
+        """Apply or lift RESTRICTED_MAX for these sessions. It applies while their token has used its part of the identity's
+        limit.
+        """
         if restricted:
             self._restricted.update(sessions)
         else:

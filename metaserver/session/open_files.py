@@ -1,10 +1,9 @@
 """Which inodes each session holds open. Kept in memory only: clients report them again when they reconnect after a restart.
 
 Opens are not counted: a session either holds an inode or does not (docs/internals/client-protocol.md says when it may release
-it). Each entry takes
-about 200 bytes of the leader's memory, so a session has at most HELD_MAX.
+it). Each entry takes about 200 bytes of the leader's memory, so a session has at most HELD_MAX.
 
-A mount may open a cached file before it says so. So a file that loses a name is *presumed* open in the sessions that had it
+A mount may open a cached file before it reports it. So a file that loses a name is *presumed* open in the sessions that had it
 cached, until they have had the time to report it (invariant L6).
 """
 
@@ -22,9 +21,9 @@ from keelfs.base.bounded import Recent
 from keelfs.core.errors import FsError
 from keelfs.protos.session_limits import HELD_MAX
 
-#: What a session may still have while its identity is at its limit.
+#: The lower limit per session that applies while its identity is at its limit.
 RESTRICTED_MAX: Final = 1024
-_STEP: Final = 4096  # inodes
+_STEP: Final = 4096  # inodes that `_catch_up` handles in one iteration of the event loop
 _RECENT_MAX: Final = 1 << 16
 
 
@@ -43,9 +42,9 @@ class OpenFiles:
         self.opened_s: Final = Recent[int, float](_RECENT_MAX)
         self._by_session: dict[int, set[int]] = {}
         self._restricted: set[int] = set()
-        self._doubted: dict[int, set[int]] = {}  # by session: held inodes that its last attach has not listed
-        self._newly_listed: dict[int, set[int]] = {}  # and those that only this attach has listed
-        #: inode -> its only session, or a set of sessions. Nearly every open file has one.
+        self._unlisted: dict[int, set[int]] = {}  # by session: held inodes that its last attach has not listed
+        self._newly_listed: dict[int, set[int]] = {}  # by session: inodes that are held only because of its last attach
+        #: inode -> its only session, or a set of sessions. Nearly every open file has only one session.
         self._openers: dict[int, int | set[int]] = {}
         #: Sessions with the inodes for which `_openers` is not up to date yet. These count as held.
         self._stale: deque[tuple[int, set[int]]] = deque()
@@ -55,11 +54,13 @@ class OpenFiles:
         self._attached: dict[int, int] = {}  # session -> the presumptions with lower numbers are older than its last attach
 
     def held(self, ino: int) -> bool:
+        """Whether any session holds the inode or may hold it, so that it must not be freed."""
         return ino in self._openers or ino in self._presumed or any(ino in inodes for _, inodes in self._stale)
 
     def presume(self, ino: int, sessions: Container[int]) -> Callable[[], None]:
         """Treat the inode as open in these sessions until the returned function is called."""
-        self._presumed.setdefault(ino, {})[number := next(self._numbers)] = sessions
+        number = next(self._numbers)
+        self._presumed.setdefault(ino, {})[number] = sessions
         return partial(self._end_presumption, ino, number)
 
     def _end_presumption(self, ino: int, number: int) -> None:
@@ -69,7 +70,7 @@ class OpenFiles:
             self.on_free(ino)
 
     def presumed_among(self, session: int, inodes: Iterable[int]) -> set[int]:
-        """Those of the inodes that are presumed open in the session."""
+        """Return the subset of `inodes` that is presumed open in the session."""
         return {ino for ino in self._presumed.keys() & inodes if self._is_presumed(session, ino)} if self._presumed else set()
 
     def _is_presumed(self, session: int, ino: int) -> bool:
@@ -101,12 +102,17 @@ class OpenFiles:
         return len(self._by_session.get(session, ()))
 
     def is_full(self, session: int, *, leased: bool = False) -> bool:
-        """Whether the session has reached its limit. `leased`: the mount has opened the file already, under a lease."""
+        """Whether the session has reached its limit of open files.
+
+        `leased` means that the mount has already opened the file under a lease, so RESTRICTED_MAX does not apply.
+        """
         limit = RESTRICTED_MAX if session in self._restricted and not leased else HELD_MAX
         return len(self._by_session.get(session, ())) >= limit
 
     def restrict(self, sessions: Iterable[int], restricted: bool) -> None:
-        """Note whether these sessions have their token's part of their identity's limit."""
+        """Apply or lift RESTRICTED_MAX for these sessions. It applies while their token has used its part of the identity's
+        limit.
+        """
         if restricted:
             self._restricted.update(filter(self._by_session.__contains__, sessions))
         else:
@@ -116,12 +122,12 @@ class OpenFiles:
         return ino in self._by_session.get(session, ())
 
     def add(self, session: int, ino: int) -> None:
-        mine = self._by_session.get(session)
-        if mine is None:
-            mine = self._by_session[session] = set()
-        elif ino in mine:
+        open_inodes = self._by_session.get(session)
+        if open_inodes is None:
+            open_inodes = self._by_session[session] = set()
+        elif ino in open_inodes:
             return
-        mine.add(ino)
+        open_inodes.add(ino)
         self._hold(session, ino)
 
     def _hold(self, session: int, ino: int) -> None:
@@ -136,35 +142,41 @@ class OpenFiles:
 
     def release(self, session: int, inodes: Iterable[int]) -> None:
         """Release inodes. Those that the session does not hold are ignored."""
-        mine = self._by_session.get(session)
-        if mine is None:
+        open_inodes = self._by_session.get(session)
+        if open_inodes is None:
             return
         for ino in inodes:
-            if ino in mine:
-                mine.remove(ino)
+            if ino in open_inodes:
+                open_inodes.remove(ino)
                 self._free(session, ino)
 
     def attach(self, session: int, listed: set[int]) -> None:
-        """Add the open inodes that a client lists when it reconnects. The others stay until `confirm`, because the client may
-        have given this attach up, and opened them since."""
-        self._attached[session] = next(self._numbers)  # the session may have another grant now
-        before = self._by_session.get(session, set())
-        held = before - self._newly_listed.get(session, set())
-        self._doubted[session], self._newly_listed[session] = held - listed, listed - held
-        self._by_session[session] = held | listed
-        self._changed(session, before ^ self._by_session[session])
+        """Add the open inodes that a client lists when it reconnects.
+
+        The session's unlisted inodes stay held until `confirm`, because the client may have abandoned this attach and opened
+        them since.
+        """
+        # The session may have another grant now, so earlier presumptions must no longer give it access to their files.
+        self._attached[session] = next(self._numbers)
+        previous = self._by_session.get(session, set())
+        # Drop what only an earlier unconfirmed attach has listed, or repeated attaches could accumulate holds without limit.
+        confirmed = previous - self._newly_listed.get(session, set())
+        self._unlisted[session] = confirmed - listed
+        self._newly_listed[session] = listed - confirmed
+        self._by_session[session] = confirmed | listed
+        self._changed(session, previous ^ self._by_session[session])
 
     def confirm(self, session: int) -> None:
         """Release the inodes that a session's last attach has not listed, once the client uses that stream."""
         self._newly_listed.pop(session, None)
-        if unlisted := self._doubted.pop(session, None):
+        if unlisted := self._unlisted.pop(session, None):
             self._by_session[session] -= unlisted
             self._changed(session, unlisted)
 
     def drop_session(self, session: int) -> None:
         self._restricted.discard(session)
         self._attached.pop(session, None)
-        self._doubted.pop(session, None)
+        self._unlisted.pop(session, None)
         self._newly_listed.pop(session, None)
         self._changed(session, self._by_session.pop(session, set()))
 
@@ -174,10 +186,16 @@ class OpenFiles:
             self._catch_up()
 
     def _catch_up(self) -> None:
+        """Update `_openers` for the next stale inodes. It works in steps, so that a large session does not block the event
+        loop.
+        """
         session, inodes = self._stale[0]
         for _ in range(min(len(inodes), _STEP)):
             ino = inodes.pop()
-            (self._hold if self.is_open(session, ino) else self._free)(session, ino)
+            if self.is_open(session, ino):
+                self._hold(session, ino)
+            else:
+                self._free(session, ino)
         if not inodes:
             self._stale.popleft()
         if self._stale:

@@ -41,7 +41,7 @@ class Outbox:
     def __init__(self, time: NodeTime | None = None, position: Callable[[], int] | None = None) -> None:
         self._time = time
         self.position: Final = position
-        self.recalls = 0  # that the client has not answered, about
+        self.recalls = 0  # the approximate number of recalls that the client has not answered
         self.in_flight = 0  # changes and reads without a result yet
         self.ending: Ending | None = None
         self.frame = meta_pb2.ServerFrame()
@@ -49,16 +49,16 @@ class Outbox:
         self._ready_bytes = 0
         self._extra_bytes = 0  # bytes in `frame` beyond the typical size of its answers
         self.acknowledges = False  # the client reports when invalidations are in effect
-        self.timed: dict[int, Callable[[], None]] = {}  # by request id: called when the answer leaves (activity/)
+        self.timed: dict[int, Callable[[], None]] = {}  # by request id: called when the answer is sent (activity/)
         self._notices = 0  # frames with invalidations so far
-        self._invalidates = False  # `frame` has some
-        self._told: set[int] = set()  # inode notifications in `frame`: (ino << 1) | data
+        self._invalidates = False  # whether `frame` has invalidations
+        self._queued_inodes: set[int] = set()  # inode notifications in `frame`: (ino << 1) | data
         #: Set by the sender, and called when something was added to `frame` or the stream must end.
         self.wake: Callable[[], None] = lambda: None
-        #: Called when answers were sent or the stream has ended, and when too much is unsent.
+        #: `on_relief` is called when answers were sent or the stream has ended, and `on_backlog` when too much is unsent.
         self.on_relief: Callable[[], None] = lambda: None
         self.on_backlog: Callable[[], None] = lambda: None
-        self._relief = asyncio.Event()  # never stays set
+        self._relief = asyncio.Event()  # set and cleared at once, to wake the current waiters
         self._is_paused = False
 
     @property
@@ -87,12 +87,12 @@ class Outbox:
 
     def notify_inode(self, ino: int, data: bool) -> None:
         """Queue InvalInode, once per frame. A notification with `data` covers one without."""
-        if (ino << 1) | 1 in self._told or (not data and ino << 1 in self._told):
+        if (ino << 1) | 1 in self._queued_inodes or (not data and ino << 1 in self._queued_inodes):
             return
-        self._told.add((ino << 1) | data)
-        note = self.frame.notifications.add().inval_inode
-        note.ino = ino
-        note.data = data
+        self._queued_inodes.add((ino << 1) | data)
+        invalidation = self.frame.notifications.add().inval_inode
+        invalidation.ino = ino
+        invalidation.data = data
         self._notified()
 
     def notify_snapshot(self, root: int) -> None:
@@ -102,9 +102,9 @@ class Outbox:
 
     def notify_entry(self, parent: int, name: bytes) -> None:
         """Queue InvalEntry."""
-        note = self.frame.notifications.add().inval_entry
-        note.parent = parent
-        note.name = name
+        invalidation = self.frame.notifications.add().inval_entry
+        invalidation.parent = parent
+        invalidation.name = name
         self._notified()
 
     def notify_watch_ended(self, ino: int, entries: bool) -> None:
@@ -117,7 +117,7 @@ class Outbox:
         self._notified()
 
     def awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
-        """Called when a change waits for the acknowledgement of `next_notice`. Only a proxy cares (protos/link.proto)."""
+        """Called when a change waits for the acknowledgement of `next_notice`. Only proxies need it (protos/link.proto)."""
 
     def notify(self, notification: meta_pb2.Notification) -> None:
         """Queue a notification other than an invalidation."""
@@ -158,6 +158,8 @@ class Outbox:
 
     def _notified(self) -> None:
         self._invalidates = True
+        # Pausing a client's requests does not stop the invalidations that other mounts cause, so a client that does not read
+        # would use unbounded memory. Dropping them is safe, because an ended stream gets no more renewals.
         if len(self.frame.notifications) & 0xFFF == 0 and self.backlog_bytes > BACKLOG_END_BYTES:
             self.drop_unsent()
             self.end(SLOW)
@@ -174,7 +176,7 @@ class Outbox:
         if self.position is not None:
             frame.index = self.position()
         if self.timed:
-            self._tell_timed()
+            self._finish_timed()
         if self._invalidates:
             self._notices += 1
             self._invalidates = False
@@ -185,16 +187,16 @@ class Outbox:
         self._ready_bytes += len(raw)
         self.frame = meta_pb2.ServerFrame()
         self._extra_bytes = 0
-        self._told.clear()
+        self._queued_inodes.clear()
 
-    def amend_attached(self, more: meta_pb2.Attached) -> None:
+    def amend_attached(self, fields: meta_pb2.Attached) -> None:
         """Add fields to the first frame, which is complete but not sent. Protobuf merges concatenated messages."""
         if self._ready:
-            raw = meta_pb2.ServerFrame(attached=more).SerializeToString()
+            raw = meta_pb2.ServerFrame(attached=fields).SerializeToString()
             self._ready[0] += raw
             self._ready_bytes += len(raw)
 
-    def _tell_timed(self) -> None:
+    def _finish_timed(self) -> None:
         timed = self.timed
         for response in self.frame.responses:
             if response.id in timed:
@@ -207,4 +209,4 @@ class Outbox:
         self._ready_bytes = 0
         self.frame = meta_pb2.ServerFrame()
         self._extra_bytes = 0
-        self._told.clear()
+        self._queued_inodes.clear()

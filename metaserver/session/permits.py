@@ -1,4 +1,4 @@
-"""Makes the parts of permits (access/permit.py), and notices when one is out of date.
+"""Builds the callers, subtrees and guards of permits (access/permit.py), and detects permits that are out of date.
 
 Grants, the time and the tree change while a stream lasts. So the leader reviews a name's sessions when its grants change, and
 1,024 sessions every second (invariant A5):
@@ -44,8 +44,8 @@ from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
 
 REVIEW_S: Final = 1.0
-#: For so long after its credential has expired, a session keeps its locks and can be resumed. A longer lease adds its excess:
-#: a mount that has missed the end of its stream uses its directories until the lease lapses, and reconnects only then.
+#: For this long after its credential has expired, a session keeps its locks and can be resumed. This must exceed a lease
+#: period: a mount that has missed the end of its stream uses its directories until the lease expires, and reconnects only then.
 RENEWAL_S: Final = 10.0
 CHANGED: Final = Ending(End.UNAVAILABLE, "grant-changed", "the grant or its directory has changed; resume the session")
 LAPSED: Final = Ending(End.UNAVAILABLE, "credential-expired", "the certificate or token has expired; resume with a new one")
@@ -60,7 +60,7 @@ def denied(refusal: Denied) -> Ending:
 
 
 class Permits:
-    """Authenticates streams, and makes their subtrees and guards, during one leadership."""
+    """Authenticates streams, and creates their subtrees and guards, during one leadership."""
 
     def __init__(self, txn: WithSnapshots, policy: Policy, open_files: OpenFiles) -> None:
         self._txn = txn
@@ -71,13 +71,13 @@ class Permits:
         self._last_run = (0, 0)  # the session and seq of the last run that has begun a generation
 
     def authenticate(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
-        """The client whose grants apply to a stream. Raises Denied."""
-        caller, asked = self._client(attach, connected), attach.delegation
-        if not attach.HasField("delegation") or caller.mirror is not None:  # a mirror's limit includes it
+        """Return the caller whose grants apply to a stream, after resolving any token, relay or delegation. Raises Denied."""
+        caller, delegation = self._client(attach, connected), attach.delegation
+        if not attach.HasField("delegation") or caller.mirror is not None:  # a mirror's limit includes the delegation
             return caller
         try:
-            mounted = asked.mounted[: wire.PATH_BYTES_MAX]
-            return replace(caller, delegation=Delegation(mounted, grants.decode(asked.limit_json), asked.top))
+            mounted = delegation.mounted[: wire.PATH_BYTES_MAX]
+            return replace(caller, delegation=Delegation(mounted, grants.decode(delegation.limit_json), delegation.top))
         except FsError as error:
             raise Denied(f"the mount cannot act for this user, because {error.detail}") from error
 
@@ -111,7 +111,8 @@ class Permits:
         )
 
     def outer_grants(self, caller: RemoteCaller, volume: str, path: bytes) -> list[Grant]:
-        """The wider grants that a token or a delegation narrows, the widest first, if they limit users or paths. Raises Denied.
+        """Return the wider grants that a token or delegation narrows, widest first, if they limit users or paths. Raises
+        Denied.
 
         Each must itself reach the session's directory. Otherwise, narrowing a grant would lead past a directory that its users
         may not search, or into an earlier tenant's snapshot."""
@@ -119,14 +120,15 @@ class Permits:
         wider = [replace(mount, limit=None)] if mount.limit is not None else []
         if caller.delegation is not None:
             wider.append(mount)
-        return [grant for one in wider if (grant := self.policy.mount_grant(one, volume, path)).users or grant.path]
+        outer = [self.policy.mount_grant(wider_caller, volume, path) for wider_caller in wider]
+        return [grant for grant in outer if grant.users or grant.path]
 
     def subtree(self, grant: Grant, top: Inode) -> Subtree:
-        """A subtree that stays valid while this node leads."""
+        """Create a subtree that stays valid while this node leads."""
         return Subtree(self._txn, grant, top, partial(self._generations.__getitem__, top.volume))
 
     def guard(self, permit: Permit, session: int) -> Guard | None:
-        """The guard of a stream; None if it needs none."""
+        """Create the guard of a stream. Returns None if the grant needs no checks."""
         if permit.grant.is_plain:
             return None
         return Guard(self._txn, permit.grant, permit.subtree, session, self._open_files.may_be_open, self._secret)
@@ -138,7 +140,10 @@ class Permits:
         return {**dict.fromkeys(changing, self._on_changed), **others}
 
     def _on_changed(self, item: ops.Item, result: ops.Result) -> None:
-        """Begin a new generation. It costs each subtree a walk, so a run begins only one: the state has all its steps."""
+        """Invalidate the volume's subtrees after a change of a directory, by beginning a new generation.
+
+        That costs each subtree a walk, so a run does it only once. The state already contains all steps of the run.
+        """
         inode, other = result.inode, result.other
         if inode is None or not (inode.is_dir or (other is not None and other.is_dir)):
             return
@@ -159,7 +164,7 @@ class Permits:
         self._generations[item.op.volume] += 1
 
     def review(self, session: LiveSession) -> Ending | None:
-        """Why the session's stream must end; None if it may go on. With PERMISSION_DENIED, the session must end too."""
+        """Return the reason why the session's stream must end, or None. With PERMISSION_DENIED, the session must close too."""
         permit = session.permit
         if permit is None:  # its client has not reached this leader yet
             name = RemoteCaller(session.identity).name
@@ -169,14 +174,14 @@ class Permits:
         except Denied as refusal:
             return denied(refusal)
         if 0 < permit.caller.expires_s <= (now_s := self.policy.clock()):
-            is_given_up = session.stream is None and permit.caller.expires_s + RENEWAL_S <= now_s
-            return denied(Denied("its certificate or token has expired")) if is_given_up else LAPSED
+            is_abandoned = session.stream is None and permit.caller.expires_s + RENEWAL_S <= now_s
+            return denied(Denied("its certificate or token has expired")) if is_abandoned else LAPSED
         if not self.policy.trust.accepts(permit.caller.certificate):
             return UNTRUSTED
         return CHANGED if grant != permit.grant or self._has_moved(permit) else None
 
     def _has_moved(self, permit: Permit) -> bool:
-        """Whether the grant's path no longer leads to the same directory."""
+        """Whether the grant's path no longer resolves to the same directory."""
         path, subtree = permit.grant.path, permit.subtree
         if not path:
             return False
@@ -185,14 +190,14 @@ class Permits:
             try:
                 return reads.resolve(self._txn, reads.volume(self._txn, subtree.volume).root, path)
             except FsError:
-                one = catalog.in_slot(self._txn, subtree.volume, split(subtree.top)[0])
-                if one is None or not is_left_at(self._txn, one, path):
+                snapshot = catalog.in_slot(self._txn, subtree.volume, split(subtree.top)[0])
+                if snapshot is None or not is_left_at(self._txn, snapshot, path):
                     raise
-                return reads.getattr(self._txn, root_of(one))
+                return reads.getattr(self._txn, root_of(snapshot))
 
         try:
             top = resolve(path)
             outer = self.outer_grants(permit.caller, permit.volume, permit.path) if permit.grant.users else []
-            return top.ino != subtree.top or not all(self.subtree(one, resolve(one.path)).contains(top) for one in outer)
+            return top.ino != subtree.top or not all(self.subtree(grant, resolve(grant.path)).contains(top) for grant in outer)
         except (FsError, CorruptState, Denied):
             return True

@@ -47,26 +47,29 @@ Accounts = tuple[tuple[bytes, int], ...]
 
 @dataclass(eq=False, slots=True)
 class GrantedPool:
-    """Quota granted to one session. `accounts`: the keys of the accounts whose limits apply, each with the number of times that
-    it is charged for a byte."""
+    """Quota granted to one session.
+
+    `accounts` has the keys of the accounts whose limits apply, each with how many times it is charged for a byte. `held` is the
+    reserved bytes, and `grants` the number of requests granted so far.
+    """
 
     number: int
     session: int
     accounts: Accounts
     held: int = 0
     grants: int = 0
-    asked_s: float | None = None  # when the session was asked to return unused quota; None: not since it last did
+    asked_s: float | None = None  # when the session was asked to return unused quota; None once it has answered
     confirmed_s: float = -math.inf
 
 
 class ReservingMounts(Protocol):
-    """How reservations reach the clients."""
+    """Sends notifications about reservations to the clients."""
 
     def ask_to_return(self, session: int, pool: int) -> bool:
-        """Tell a session that others need what it has reserved. False if it cannot be reached."""
+        """Ask a session to return the unused part of a pool. Returns False if the session cannot be reached."""
 
     def announce_limits(self, volume: int, limited: bool) -> None:
-        """Tell all clients of a volume whether it has limits."""
+        """Notify all clients of a volume whether it has limits."""
 
 
 class Reservations:
@@ -84,9 +87,9 @@ class Reservations:
         self._pools: dict[int, GrantedPool] = {}
         self._by_session: dict[int, dict[Accounts, GrantedPool]] = {}
         self._by_account: dict[bytes, set[GrantedPool]] = {}
-        self._held: dict[bytes, int] = {}  # bytes held by all its pools
-        self._leaving: dict[tuple[int, int], tuple[int, int]] = {}  # (session, seq) of a commit -> pool, bytes
-        self._next = clock_ns()  # so that no pool has the number of an earlier leadership's pool
+        self._held: dict[bytes, int] = {}  # account key -> bytes reserved by all its pools
+        self._pending_commits: dict[tuple[int, int], tuple[int, int]] = {}  # (session, seq) of a commit -> pool, bytes
+        self._next_pool = clock_ns()  # so that no pool has the number of an earlier leadership's pool
 
     @property
     def held(self) -> int:
@@ -118,7 +121,9 @@ class Reservations:
 
     # --- requests of sessions ---
 
-    def reserve(self, session: int, inode: Inode, least: int, wanted: int, *, renews: bool = False) -> tuple[int, int]:
+    def reserve(
+        self, session: int, inode: Inode, needed_bytes: int, desired_bytes: int, *, renews: bool = False
+    ) -> tuple[int, int]:
         """Reserve quota for a file's data. Returns the pool's number and the bytes granted; (0, 0) means that no limit applies.
         Raises FsError: EAGAIN when other sessions were asked to return quota, EDQUOT or ENOSPC when none is left. A
         renewal is never refused: it gets what is free."""
@@ -127,44 +132,49 @@ class Reservations:
             return 0, 0
         pool = self._pool(session, tuple(sorted((key, bound.times) for key, bound in bounds.items())))
         free = {key: (bound.left - self._held.get(key, 0)) // bound.times for key, bound in bounds.items()}
-        least = charged(min(least, REQUEST_MAX))
+        needed_bytes = charged(min(needed_bytes, REQUEST_MAX))
         tightest = min(free, key=free.__getitem__)
         available = max(free[tightest], 0)  # the pools may hold more than is left, for example of a lowered limit
         if renews:
-            least = wanted = min(least, available & -UNIT)
-        if available >= least:
-            more = min(max(wanted - least, 0), (available - least) // SHARE) & -UNIT
-            self._change(pool, least + more)
+            needed_bytes = desired_bytes = min(needed_bytes, available & -UNIT)
+        if available >= needed_bytes:
+            extra_bytes = min(max(desired_bytes - needed_bytes, 0), (available - needed_bytes) // SHARE) & -UNIT
+            self._change(pool, needed_bytes + extra_bytes)
             pool.grants += 1
-            if more:
+            if extra_bytes:
+                # The session may not need the extra quota, so its last confirmation must not keep others from asking for it.
                 pool.confirmed_s = -math.inf
-            return pool.number, least + more
-        if self._others_may_return(pool, [key for key, left in free.items() if left < least]):
+            return pool.number, needed_bytes + extra_bytes
+        if self._others_may_return(pool, [key for key, free_bytes in free.items() if free_bytes < needed_bytes]):
             raise FsError(errno.EAGAIN, "other mounts were asked to return unused reservations")
         if available < UNIT:
-            number = errno.ENOSPC if tightest.startswith(keys.LEDGER) else errno.EDQUOT
-            raise FsError(number, "a quota is exhausted, counting data that is being written")
+            code = errno.ENOSPC if tightest.startswith(keys.LEDGER) else errno.EDQUOT
+            raise FsError(code, "a quota is exhausted, counting data that is being written")
         self._change(pool, available & -UNIT)
         pool.grants += 1
         return pool.number, available & -UNIT
 
     def give_back(self, session: int, number: int, size: int, grants: int) -> None:
-        """Return a session's quota to its accounts. This also confirms that the rest of the grants it has seen is in use."""
+        """Return `size` bytes of a pool to its accounts.
+
+        `grants` is the number of grants that the client has seen. If it has seen all, this confirms that the rest of the pool
+        is in use.
+        """
         pool = self._pools.get(number)
         if pool is None or pool.session != session:
-            return  # from before the session reconnected
+            return  # the pool was dropped when the session reconnected
         self._change(pool, -min(size, pool.held))
         pool.asked_s = None
         if grants == pool.grants:
             pool.confirmed_s = self._clock()
 
-    def leaves_with(self, session: int, seq: int, number: int, size: int) -> None:
-        """Note that a commit in progress will take quota out of a pool if it succeeds."""
-        self._leaving[session, seq] = (number, size)
+    def begin_commit(self, session: int, seq: int, number: int, size: int) -> None:
+        """Record that a commit in progress will take `size` bytes out of pool `number` if it succeeds."""
+        self._pending_commits[session, seq] = (number, size)
 
-    def stays(self, session: int, seq: int) -> None:
-        """Forget that note after the commit was answered. If the commit has taken nothing by now, it never will."""
-        self._leaving.pop((session, seq), None)
+    def end_commit(self, session: int, seq: int) -> None:
+        """Forget a commit that was answered. If it has not taken its quota by now, the quota stays in the pool."""
+        self._pending_commits.pop((session, seq), None)
 
     def drop_session(self, session: int) -> None:
         """Release the pools of a session that has ended or reconnects on another stream."""
@@ -175,8 +185,8 @@ class Reservations:
                 self._by_account[key].discard(pool)
                 if not self._by_account[key]:
                     del self._by_account[key]
-        for left in [left for left in self._leaving if left[0] == session]:
-            del self._leaving[left]
+        for commit in [commit for commit in self._pending_commits if commit[0] == session]:
+            del self._pending_commits[commit]
 
     # --- applied entries ---
 
@@ -192,7 +202,7 @@ class Reservations:
 
     def _on_commit(self, item: Item, _: Result) -> None:
         """Take a commit's reservation out of its pool."""
-        number, size = self._leaving.pop((item.session, item.seq), (0, 0))
+        number, size = self._pending_commits.pop((item.session, item.seq), (0, 0))
         pool = self._pools.get(number)
         if pool is not None and pool.session == item.session:
             self._change(pool, -min(size, pool.held))
@@ -235,11 +245,11 @@ class Reservations:
         return headroom.bytes is not None or (inodes and headroom.inodes is not None)
 
     def _pool(self, session: int, accounts: Accounts) -> GrantedPool:
-        mine = self._by_session.setdefault(session, {})
-        pool = mine.get(accounts)
+        session_pools = self._by_session.setdefault(session, {})
+        pool = session_pools.get(accounts)
         if pool is None:
-            pool = mine[accounts] = self._pools[self._next] = GrantedPool(self._next, session, accounts)
-            self._next += 1
+            pool = session_pools[accounts] = self._pools[self._next_pool] = GrantedPool(self._next_pool, session, accounts)
+            self._next_pool += 1
             for key, _ in accounts:
                 self._by_account.setdefault(key, set()).add(pool)
         return pool
@@ -247,9 +257,9 @@ class Reservations:
     def _change(self, pool: GrantedPool, size: int) -> None:
         pool.held += size
         for key, times in pool.accounts:
-            held = self._held.get(key, 0) + times * size
-            if held:
-                self._held[key] = held
+            reserved_bytes = self._held.get(key, 0) + times * size
+            if reserved_bytes:
+                self._held[key] = reserved_bytes
             else:
                 self._held.pop(key, None)
 
@@ -257,7 +267,7 @@ class Reservations:
         """Ask the other sessions with reservations in these accounts to return what they do not use, except those that have
         just confirmed their need. Returns whether to wait for answers."""
         now, waiting = self._clock(), False
-        for other in {one for key in accounts for one in self._by_account[key]}:
+        for other in {candidate for key in accounts for candidate in self._by_account[key]}:
             if other is pool or not other.held or now - other.confirmed_s <= CONFIRMED_S:
                 continue
             if other.asked_s is None and self._mounts.ask_to_return(other.session, other.number):

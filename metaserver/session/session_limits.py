@@ -1,4 +1,4 @@
-"""How many sessions a caller may have: by its name and by its grant, and as one of their tokens."""
+"""Computes the limits on a caller's sessions: those of its name and its grant, and its token's share of each."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Policy, covering_grant
 from keelfs.metaserver.limits.owners import CERTIFICATE, COMMANDS, owner_of, reserves
 
-#: One name leaves half of the server's sessions to others, but at most this many.
+#: Half of the server's sessions, but at most this many, are reserved for other names than the caller's.
 RESERVE_MAX: Final = 4096
 
 
@@ -29,26 +29,29 @@ class SessionShare(NamedTuple):
 
     reserve: int
     counts: Callable[[Occupant], bool]
-    whose: str
+    name: str
 
 
 class SessionLimit(NamedTuple):
-    """A limit of `most` on the sessions for which `counts` is true. All of them have the name `whose`."""
+    """Allows at most `maximum` sessions for which `counts` is true. All of them belong to the identity `name`."""
 
-    most: int
+    maximum: int
     counts: Callable[[Occupant], bool]
-    whose: str
+    name: str
     parts: tuple[SessionShare, ...] = ()  # the narrowest first
 
 
 def of_name(policy: Policy, name: str, sessions_max: int) -> int:
-    """The server's sessions without a reserve for other names, unless the name's grants state more."""
-    stated = sum([one.sessions for one in policy.grants_of_name(name)])
-    return max(sessions_max // 2, sessions_max - RESERVE_MAX, stated, 1)
+    """Return a name's limit of sessions: the server's limit minus a reserve for other names, or more if its grants say so."""
+    granted_sessions = sum([grant.sessions for grant in policy.grants_of_name(name)])
+    return max(sessions_max // 2, sessions_max - RESERVE_MAX, granted_sessions, 1)
 
 
 def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimit]:
-    """The limits for one more session, the narrowest first. `name_max` 0: the name has none."""
+    """Return the limits that a new session must fit, the narrowest first.
+
+    A `name_max` of 0 means that the name has no limit.
+    """
     caller, path = permit.caller.as_mount(permit.path)
     grant = policy.mount_grant(replace(caller, limit=None, mirror=None), permit.volume, path)
     grants = policy.grants(caller)
@@ -56,28 +59,29 @@ def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimi
     def applies(other: Permit) -> bool:
         return covering_grant(grants, other.volume, other.caller.as_mount(other.path)[1]) == grant
 
-    def has_name(one: Occupant) -> bool:
-        return name_of(one.identity) == caller.name
+    def has_name(occupant: Occupant) -> bool:
+        return name_of(occupant.identity) == caller.name
 
-    def has_grant(one: Occupant) -> bool:
-        is_in_volume = grant.volume == ALL_VOLUMES or one.volume == permit.subtree.volume
-        return is_in_volume and has_name(one) and (one.permit is None or applies(one.permit))
+    def has_grant(occupant: Occupant) -> bool:
+        is_in_volume = grant.volume == ALL_VOLUMES or occupant.volume == permit.subtree.volume
+        return is_in_volume and has_name(occupant) and (occupant.permit is None or applies(occupant.permit))
 
     limits = ((grant.sessions, has_grant), (name_max, has_name))
-    return [SessionLimit(most, counts, caller.name, _parts(permit, most)) for most, counts in limits if most]
+    return [SessionLimit(maximum, counts, caller.name, _parts(permit, maximum)) for maximum, counts in limits if maximum]
 
 
-def _parts(permit: Permit, most: int) -> tuple[SessionShare, ...]:
-    owner, (of_token, of_place) = owner_of(permit.caller), reserves(most)
+def _parts(permit: Permit, maximum: int) -> tuple[SessionShare, ...]:
+    owner = owner_of(permit.caller)
+    token_reserve, place_reserve = reserves(maximum)
     if owner == CERTIFICATE:
         return ()
 
-    def has_token(one: Occupant) -> bool:
-        return one.permit is not None and owner_of(one.permit.caller) == owner
+    def has_token(occupant: Occupant) -> bool:
+        return occupant.permit is not None and owner_of(occupant.permit.caller) == owner
 
-    def has_place(one: Occupant) -> bool:
-        return one.permit is not None and owner_of(one.permit.caller).place == owner.place
+    def has_place(occupant: Occupant) -> bool:
+        return occupant.permit is not None and owner_of(occupant.permit.caller).place == owner.place
 
     is_user = owner.place == COMMANDS
     token, place = ("this user", "the pool for users' commands") if is_user else ("this token", "the directory of this token")
-    return SessionShare(of_token, has_token, token), SessionShare(of_place, has_place, place)
+    return SessionShare(token_reserve, has_token, token), SessionShare(place_reserve, has_place, place)

@@ -48,9 +48,10 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 CLIENT_CHARS_MAX: Final = 1024
-IDLE_S: Final = 10.0  # of silence, after which a session without a stream may be closed when the table is full
-#: Sessions that have lost their node together live longer by EXTENSION_S for each one that is back, until none has come
-#: for RETURNING_S. Their clients may be waiting behind the others, and an overloaded cluster took back only 25 a second.
+IDLE_S: Final = 10.0  # after this much silence, a session without a stream may be closed when the table is full
+#: When many sessions lose their node at once, their clients may be queued behind each other: an overloaded cluster may resume
+#: only 25 a second. So each session that reconnects extends the time to live of the others by EXTENSION_S, until none has
+#: reconnected for RETURNING_S.
 EXTENSION_S: Final = 0.1
 EXTENSION_MAX_S: Final = 300.0  # a dead mount keeps its locks meanwhile
 RETURNING_S: Final = 15.0
@@ -102,32 +103,32 @@ class LiveSession:
     def __init__(self, record: SessionRecord, last_contact_s: float, *, awaited: bool) -> None:
         self.id = record.session
         self.is_stateless = record.stateless
-        self.is_transient = record.stateless  # or as its last attach has said
+        self.is_transient = record.stateless  # each attach updates it
         self.volume = record.volume
         self.root = record.root
         self.secret = record.secret
         self.client = record.client
         self.opened_index = record.opened_index
         self.identity = record.identity
-        self.permit: Permit | None = None  # of its last stream at this leader
+        self.permit: Permit | None = None  # the permit of its last stream at this leader
         self.acked_seq = record.acked_seq
         self.process = self.search = 0  # as in its last Attach at this leader
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
         self.last_contact_s = last_contact_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
-        self.is_unlisted = awaited  # its open files are unknown: its client may have given up each attach at this leader
-        self.first_attach_s = math.inf  # at this leader
-        self.is_returning = awaited  # it is awaited, or has lost its stream with the link of a proxy
+        self.is_unlisted = awaited  # its open files are unknown until its client confirms an attach at this leader
+        self.first_attach_s = math.inf  # when it first attached at this leader
+        self.is_returning = awaited  # it is awaited, or lost its stream when a proxy's link closed
         self.is_vouched = False  # it is awaited, and a proxy still serves its client
         self.has_leased = awaited  # it has had an exclusive lease, or may have had one
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
         self.changed_subtree = False  # it was resumed under a grant for another directory
         self.closing = False
         self.has_reported_store = False  # only the first report is logged (data/store_watch.py)
-        self.fenced = False  # it has lost its right to go on, and is being closed
+        self.fenced = False  # it may no longer be used, and is being closed
         self.stream: Stream | None = None
         self.reports = MountReports(last_contact_s)
-        self.slow_recall = (-math.inf, 0.0)  # when it last took long to return a directory, and how many seconds
+        self.slow_recall = (-math.inf, 0.0)  # the time and the duration in seconds of its last slow answer to a recall
 
     @property
     def certificate(self) -> Verified | None:
@@ -135,19 +136,22 @@ class LiveSession:
         return self.permit.caller.certificate if self.permit is not None else None
 
     @property
-    def is_spare(self) -> bool:
+    def is_disposable(self) -> bool:
         """Whether the session is stateless, and has answered the requests for which it was opened."""
         return self.is_stateless and self.used and (self.stream is None or not self.stream.in_flight)
 
     def require_current(self, attach: Attach) -> None:
-        """Raise AttachRefused if the attach belongs to a search that is over, or to an earlier process. A busy node may take
-        minutes for an attach that its client has long given up."""
-        asked, last = (attach.process, attach.search), (self.process, self.search)
-        if attach.process and (asked < last or (asked == last and not self.is_searching)):
+        """Raise AttachRefused if the attach is stale: from a finished search for a node, or from an earlier process.
+
+        A busy node may handle an attach minutes after its client has abandoned it. Accepting it would replace the stream that
+        the client is using.
+        """
+        incoming, last = (attach.process, attach.search), (self.process, self.search)
+        if attach.process and (incoming < last or (incoming == last and not self.is_searching)):
             raise AttachRefused(LATE_ATTACH)
 
     def accept(self, attach: Attach) -> None:
-        """Make it the last attach. Raises like `require_current`."""
+        """Record `attach` as the session's latest. Raises AttachRefused if it is stale."""
         self.require_current(attach)
         self.process, self.search, self.is_searching = attach.process, attach.search, True
 
@@ -159,7 +163,7 @@ class SessionLog(Protocol):
 
 
 class SessionOwner:
-    """Has the other tables of the sessions, which must follow this one."""
+    """The hooks through which Sessions consults the other tables of a session, and keeps them up to date."""
 
     def is_needed(self, session: LiveSession) -> bool:
         """Whether the client would lose anything if the session were closed."""
@@ -193,13 +197,13 @@ class Sessions:
         self._clock = clock
         self.sessions_max = sessions_max
         self._live: dict[int, LiveSession] = {}
-        self._unproxied: dict[int, LiveSession] = {}  # those without a stream through a proxy
+        self._unproxied: dict[int, LiveSession] = {}  # the sessions that have no stream through a proxy
         self._by_name: dict[str, dict[int, LiveSession]] = {}
-        self._by_secret: dict[bytes, int] = {}  # by its random part
-        self._places = _Places(self, owner)
+        self._by_secret: dict[bytes, int] = {}  # the random part of a secret -> session
+        self._slots = _SessionSlots(self, owner)
         self._awaited = 0
         self._unlisted: set[LiveSession] = set()
-        self._returned, self._returned_s = 0, -math.inf  # returning sessions that are back, and when the last one came
+        self._returned, self._returned_s = 0, -math.inf  # how many sessions have reconnected, and when the last one did
         self.ttl_s = ttl_s
         self._owner = owner
         self.dormant: Final = DormantSessions()
@@ -214,6 +218,8 @@ class Sessions:
                 self._add(session := LiveSession(record, now - self.ttl_s, awaited=False))
                 session.used = True
             else:
+                # The time of the last contact is not replicated, so the session gets a full time to live. Its open files are
+                # not replicated either, so orphans must not be freed until its client has listed them.
                 self._add(session := LiveSession(record, now, awaited=True))
                 self._awaited += 1
                 self._unlisted.add(session)
@@ -234,7 +240,7 @@ class Sessions:
         return len(self._live)
 
     def unproxied(self) -> list[LiveSession]:
-        """The sessions that no proxy serves. It does not visit the others, of which there may be thousands."""
+        """Return the sessions that no proxy serves, without scanning the possibly thousands of others."""
         return list(self._unproxied.values())
 
     @property
@@ -243,7 +249,7 @@ class Sessions:
 
     @property
     def is_rush(self) -> bool:
-        """Whether a crowd is still coming back after a failover."""
+        """Whether more than CROWD sessions are still reconnecting after a failover."""
         return self._awaited > CROWD and self._clock() < self._returned_s + RETURNING_S
 
     def get(self, number: int) -> LiveSession | None:
@@ -259,10 +265,16 @@ class Sessions:
         return self._clock() - session.last_contact_s
 
     def cut_off(self, session: LiveSession) -> None:
-        """Give a session time to attach again after its proxy's link has closed. Its last heartbeat may be old."""
-        session.last_contact_s, session.is_returning, session.is_vouched = self._clock(), True, False
+        """Restart a session's time to live after its proxy's link has closed.
 
-    def spoke(self, session: LiveSession) -> None:
+        The last heartbeat that reached the leader may be old, so the session could otherwise expire before its client attaches
+        again.
+        """
+        session.last_contact_s = self._clock()
+        session.is_returning = True
+        session.is_vouched = False
+
+    def record_contact(self, session: LiveSession) -> None:
         """Record that the client has sent a frame after attaching."""
         session.used = True
         session.last_contact_s = self._clock()
@@ -279,18 +291,23 @@ class Sessions:
         replaces: bool = True,
         stateless: bool = False,
     ) -> LiveSession:
-        """Open a session through the log. A client that sends the same `secret` again gets the session it opened before, unless
-        that one is in use. `replaces`: at a limit, it may close an abandoned one.
-        Raises AttachRefused, ReplicationError."""
+        """Open a session through the log. Raises AttachRefused, ReplicationError.
+
+        A client that sends the same `secret` again gets the session that it opened before, unless that session is in use. With
+        `replaces`, an abandoned session may be closed to stay within a limit.
+        """
         identity = permit.caller.identity if permit is not None else ""
-        while (under_way := self._places.opening.get(secret)) is not None:
-            await asyncio.wait([under_way])
-        before = self.with_secret(secret)
-        is_same = before is not None and (before.root, before.identity, before.is_stateless) == (root, identity, stateless)
-        if before is not None and is_same and not before.used and not before.closing:
-            return before
-        secret = secret if secret and before is None else secrets.token_bytes(RANDOM_BYTES)
-        async with self._places.keeping(secret, Occupant(identity, volume, permit), limits, replaces=replaces):
+        # A retry may arrive while the first attempt is still in the log. Without this wait, it would open a second session.
+        while (opening := self._slots.opening.get(secret)) is not None:
+            await asyncio.wait([opening])
+        existing = self.with_secret(secret)
+        requested = (root, identity, stateless)
+        is_same = existing is not None and (existing.root, existing.identity, existing.is_stateless) == requested
+        if existing is not None and is_same and not existing.used and not existing.closing:
+            return existing
+        # Sessions are looked up by their secrets, so a secret that is already taken is replaced.
+        secret = secret if secret and existing is None else secrets.token_bytes(RANDOM_BYTES)
+        async with self._slots.reserve_slot(secret, Occupant(identity, volume, permit), limits, replaces=replaces):
             op = ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity, stateless=stateless)
             result = await self._writes.call(op)
         if result.errno:
@@ -302,12 +319,16 @@ class Sessions:
         return live
 
     async def wake(self, number: int, secret: bytes, permit: Permit, limits: Sequence[SessionLimit]) -> None:
-        """Open a session again if it is dormant and the client's own; `resume` tells whether it is open then. Raises
-        AttachRefused, ReplicationError."""
+        """Reopen a session if it is dormant and belongs to this client, and otherwise do nothing.
+
+        Call `resume` afterwards, which fails unless the session is open. Raises AttachRefused, ReplicationError.
+        """
         identity = permit.caller.identity
-        while (under_way := self._places.opening.get(secret)) is not None:
-            await asyncio.wait([under_way])
+        while (opening := self._slots.opening.get(secret)) is not None:
+            await asyncio.wait([opening])
         if (live := self._live.get(number)) is not None and live.closing and not live.fenced:
+            # The session may be about to become dormant. `resume` would report it as gone, and the client would set aside
+            # changes that it can still send after a retry.
             raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
         record = self._record_of(number) if live is None else None
         if record is None or record.volume != permit.subtree.volume or record.identity not in (identity, ""):
@@ -315,7 +336,7 @@ class Sessions:
         if number in self.dormant.closing:
             raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
         if hmac.compare_digest(record.secret, secret):
-            async with self._places.keeping(secret, Occupant(identity, record.volume, permit), limits, replaces=True):
+            async with self._slots.reserve_slot(secret, Occupant(identity, record.volume, permit), limits, replaces=True):
                 await self._writes.call(
                     ops.OpenSession(record.volume, record.root, b"", record.client, record.identity, number)
                 )
@@ -342,16 +363,20 @@ class Sessions:
         if record is None or record.dormant or number in self._live:
             return  # closed by the same entry
         self._add(LiveSession(record, self._clock(), awaited=False))
-        if (admitted := self._places.admitted.pop(record.secret, None)) is not None:
+        if (admitted := self._slots.admitted.pop(record.secret, None)) is not None:
+            # The session stops counting as admitted here. Without its permit, it would not count against its token's share
+            # until its stream is created.
             self._live[number].permit = admitted.permit
         if item.op.wakes:
             self.dormant.remove(number)
+            # The client may have unsent changes from its earlier leases. An unused session would not become dormant again if it
+            # expired.
             self._live[number].used = self._live[number].has_leased = True
             self._owner.on_woken(number)
         _log.info("session opened", session=number, volume=record.volume, identity=record.identity, client=record.client)
 
     def resume(self, number: int, secret: bytes, volume: int, identity: str = "") -> LiveSession:
-        """Resume a session. Raises AttachRefused."""
+        """Check that a client may resume a session, record the contact, and return the session. Raises AttachRefused."""
         live = self._live.get(number)
         is_over = live is None or live.closing or live.fenced or live.is_stateless
         if live is None or is_over or live.volume != volume or live.identity not in (identity, ""):
@@ -360,7 +385,7 @@ class Sessions:
         if not hmac.compare_digest(live.secret, secret):
             detail = f"the secret is not that of session {number}"
             raise AttachRefused(Ending(End.PERMISSION_DENIED, "wrong-secret", detail))
-        self.spoke(live)  # it may hold files now, so `open` must not hand it out under another grant
+        self.record_contact(live)  # it may hold files now, so `open` must not hand it out under another grant
         return live
 
     def connect(self, session: LiveSession, stream: Stream) -> None:
@@ -374,7 +399,7 @@ class Sessions:
         if session.is_returning:
             self._returned = 1 + (self._returned if now_s < self._returned_s + RETURNING_S else 0)
             self._returned_s, session.is_returning = now_s, False
-        self._is_back(session)
+        self._stop_awaiting(session)
 
     def listed(self, session: LiveSession) -> None:
         """Stop waiting for the session's open files: its client has confirmed its last attach, is overdue, or is gone."""
@@ -386,6 +411,7 @@ class Sessions:
 
     def disconnect(self, session: LiveSession, stream: Stream) -> None:
         """Note that `stream` is gone. The session continues until it expires."""
+        # A newer stream may have replaced this one already, and must stay attached.
         if session.stream is stream:
             session.stream = None
             self._note_stream(session)
@@ -402,19 +428,21 @@ class Sessions:
         """End a session through the log. Raises ReplicationError, in which case the session is still open."""
         if session.closing:
             return
+        # Set this before waiting for the log, or a client could resume a session whose close is already queued.
         session.closing = True
         try:
-            keep = expired and session.used and not session.fenced and not session.is_transient
-            result = await self._writes.call(ops.CloseSession(session.id, expired, keep))
+            # Only a session whose client may come back with unsent changes becomes dormant.
+            stays_dormant = expired and session.used and not session.fenced and not session.is_transient
+            result = await self._writes.call(ops.CloseSession(session.id, expired, stays_dormant))
         except ReplicationError:
             session.closing = False
             raise
         if result.errno and self._record_of(session.id) is not None:
             session.closing = False
             _log.error("a session could not be closed", session=session.id, errno=result.errno, detail=result.detail)
-        elif session.id in self._live:  # closed before, by an entry from before this table existed
+        elif session.id in self._live:  # it was already closed, by an entry from before this table existed
             self._closed(session, expired=expired)
-        with contextlib.suppress(ReplicationError):  # `sweep` continues
+        with contextlib.suppress(ReplicationError):  # the next `sweep` finishes the work
             await self._finish_closing(session.id)
 
     async def run(self) -> None:
@@ -424,6 +452,7 @@ class Sessions:
             before_s = self._clock()
             await asyncio.sleep(interval_s)
             late_s = self._clock() - before_s - interval_s
+            # This process could not read heartbeats while it was stopped. Counting that time would expire healthy sessions.
             if late_s > interval_s:
                 _log.warning(
                     "the server was suspended or had too little CPU time; sessions are extended", seconds=round(late_s, 1)
@@ -442,9 +471,11 @@ class Sessions:
     async def sweep(self) -> None:
         """Close the sessions that have expired, and the dormant ones that cannot be kept."""
         horizon_s = self._clock() - self.ttl_s
-        for session in [one for one in self._unlisted if self._is_overdue(one, one.first_attach_s)]:
-            self.listed(session)  # or a client that only attaches would keep all removed files from being deleted
+        for session in [session for session in self._unlisted if self._is_overdue(session, session.first_attach_s)]:
+            # Otherwise a client that never confirms its attach would keep all orphans from being freed.
+            self.listed(session)
         for session in [live for live in self._live.values() if live.last_contact_s < horizon_s]:
+            # Each close waits for the log, so the client may have been in contact since the list was built.
             if session.closing or not self._is_overdue(session, session.last_contact_s):
                 continue
             try:
@@ -453,6 +484,7 @@ class Sessions:
                 _log.warning("an expired session cannot be closed yet", session=session.id, reason=str(error))
                 return
         with contextlib.suppress(ReplicationError):
+            # A close must not be queued behind a pending wake, or it would end the session that its client has just reopened.
             while (number := self.dormant.surplus(self._clock())) and not self._is_waking(number):
                 await self._writes.call(ops.CloseSession(number, True))
                 if number not in self.dormant.closing:
@@ -476,11 +508,11 @@ class Sessions:
 
     def _is_waking(self, number: int) -> bool:
         record = self._record_of(number)
-        return record is not None and record.secret in self._places.opening
+        return record is not None and record.secret in self._slots.opening
 
     def _is_overdue(self, session: LiveSession, since_s: float) -> bool:
         ttl_s, now_s = self.ttl_s, self._clock()
-        is_away = session.is_returning or session.is_searching  # its client may have given up the last attach
+        is_away = session.is_returning or session.is_searching  # its client may have abandoned the last attach
         if is_away and now_s < self._returned_s + RETURNING_S:
             ttl_s += min(self._returned * EXTENSION_S, EXTENSION_MAX_S)
         return since_s < now_s - ttl_s
@@ -507,39 +539,42 @@ class Sessions:
         self._by_secret.pop(session.secret, None)
         session.stream = None
         self._owner.on_closed(session)
-        self._is_back(session)
+        # A removed session will not reconnect, so the leader must stop waiting for it and for its list of open files.
+        self._stop_awaiting(session)
         self.listed(session)
 
-    def _is_back(self, session: LiveSession) -> None:
+    def _stop_awaiting(self, session: LiveSession) -> None:
         if session.awaited:
             session.awaited = session.is_vouched = False
             self._awaited -= 1
 
 
-def _oldest_spare(sessions: Iterable[LiveSession]) -> LiveSession | None:
-    spare = [session for session in sessions if session.is_spare and not session.closing]
-    return min(spare, key=lambda session: session.last_contact_s, default=None)
+def _oldest_disposable(sessions: Iterable[LiveSession]) -> LiveSession | None:
+    disposable = [session for session in sessions if session.is_disposable and not session.closing]
+    return min(disposable, key=lambda session: session.last_contact_s, default=None)
 
 
-class _Places:
-    """Keeps the sessions within their limits, and closes abandoned ones to make room. Its tables are by secret."""
+class _SessionSlots:
+    """Keeps the sessions within their limits, and closes abandoned ones to make room. Its tables are keyed by secret."""
 
     def __init__(self, sessions: Sessions, owner: SessionOwner) -> None:
         self._sessions = sessions
         self._owner = owner
         self.opening: Final[dict[bytes, asyncio.Future[None]]] = {}
-        self.admitted: Final[dict[bytes, Occupant]] = {}  # those of `opening` that are within their limits, and not open yet
+        # Sessions in `opening` that fit their limits, and are not open yet.
+        self.admitted: Final[dict[bytes, Occupant]] = {}
 
     @contextlib.asynccontextmanager
-    async def keeping(
+    async def reserve_slot(
         self, secret: bytes, occupant: Occupant, limits: Sequence[SessionLimit], *, replaces: bool
     ) -> AsyncIterator[None]:
-        """Keep a place for a session that is being opened. Raises AttachRefused if there is none."""
+        """Reserve a slot for a session while it is being opened. Raises AttachRefused if none is free."""
         self.opening[secret] = done = asyncio.get_running_loop().create_future()
         try:
-            while (abandoned := self._in_the_way(limits, replaces)) is not None:
+            while (abandoned := self._next_to_evict(limits, replaces)) is not None:
                 _log.warning("closing an abandoned session, because its identity needs a new one", session=abandoned.id)
                 await self._sessions.close(abandoned, expired=True)
+            # Nothing may be awaited between the last check and this line, or concurrent attaches could all take the last slot.
             self.admitted[secret] = occupant
             await self._make_room(replaces)
             yield
@@ -548,35 +583,51 @@ class _Places:
             self.admitted.pop(secret, None)
             done.set_result(None)
 
-    def _in_the_way(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
-        """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
-        for most, counts, whose, parts in limits:
-            of_name = self._sessions.of_name(whose)
-            if len(of_name) + len(self.admitted) < most - (parts[0].reserve if parts else 0):
+    def _next_to_evict(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
+        """Return a session that must be closed before another fits into `limits`, or None if there is room.
+
+        Raises AttachRefused if a limit is reached and no session can be closed.
+        """
+        for maximum, counts, name, parts in limits:
+            of_name = self._sessions.of_name(name)
+            if len(of_name) + len(self.admitted) < maximum - (parts[0].reserve if parts else 0):
                 continue  # counting takes milliseconds with thousands of sessions
-            every = [(one, Occupant(one.identity, one.volume, one.permit)) for one in of_name if not one.closing]
-            counted = [pair for pair in (*every, *((None, one) for one in self.admitted.values())) if counts(pair[1])]
-            free = most - len(counted)
+            occupants: list[tuple[LiveSession | None, Occupant]] = [
+                (session, Occupant(session.identity, session.volume, session.permit))
+                for session in of_name
+                if not session.closing
+            ]
+            occupants += [(None, occupant) for occupant in self.admitted.values()]
+            counted = [(session, occupant) for session, occupant in occupants if counts(occupant)]
+            free = maximum - len(counted)
             for part in parts:
-                own = [session for session, occupant in counted if part.counts(occupant)] if free <= part.reserve else []
-                if part.reserve and not leaves_reserve(len(own), free, part.reserve):
-                    why = f"{part.whose} has {len(own)} of the {most} sessions of {whose}, whose other clients need the rest"
-                    return self._replaceable(own, why, replaces)
+                candidates = [session for session, occupant in counted if part.counts(occupant)] if free <= part.reserve else []
+                if part.reserve and not leaves_reserve(len(candidates), free, part.reserve):
+                    reason = (
+                        f"{part.name} has {len(candidates)} of the {maximum} sessions of {name}, "
+                        "whose other clients need the rest"
+                    )
+                    return self._replaceable(candidates, reason, replaces)
             if free <= 0:
-                own = [session for session, _ in counted]
-                return self._replaceable(own, f"{whose} has reached its limit of {most} sessions", replaces)
+                candidates = [session for session, _ in counted]
+                return self._replaceable(candidates, f"{name} has reached its limit of {maximum} sessions", replaces)
         return None
 
-    def _replaceable(self, own: list[LiveSession | None], why: str, replaces: bool) -> LiveSession:
-        """A spare or abandoned one of these sessions; None stands for one that is being opened. Raises AttachRefused."""
-        opened = [one for one in own if one is not None]
-        if spare := _oldest_spare(opened):
-            return spare
-        abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
+    def _replaceable(self, candidates: list[LiveSession | None], reason: str, replaces: bool) -> LiveSession:
+        """Choose a disposable or abandoned session to close. Raises AttachRefused with `reason` if there is none.
+
+        A candidate of None stands for a session that is still being opened.
+        """
+        opened = [session for session in candidates if session is not None]
+        if disposable := _oldest_disposable(opened):
+            return disposable
+        abandoned = [
+            session for session in opened if session.stream is None and not session.is_vouched and self._is_idle(session)
+        ]
         if replaces and abandoned:
-            return min(abandoned, key=lambda one: (self._owner.is_needed(one), one.last_contact_s))
+            return min(abandoned, key=lambda session: (self._owner.is_needed(session), session.last_contact_s))
         detail = (
-            f"{why}, and each mount, clone and compact takes one; end one, wait {IDLE_S:g} s if one has crashed, "
+            f"{reason}, and each mount, clone and compact takes one; end one, wait {IDLE_S:g} s if one has crashed, "
             "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
         )
         raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
@@ -584,19 +635,21 @@ class _Places:
     async def _make_room(self, replaces: bool) -> None:
         """Close abandoned sessions while there are too many. Raises AttachRefused when none can be closed."""
         while len(self._sessions) + len(self.opening) > self._sessions.sessions_max:
-            gone = _oldest_spare(self._sessions) or (self._dispensable() if replaces else None)
-            if gone is None:
+            victim = _oldest_disposable(self._sessions) or (self._dispensable() if replaces else None)
+            if victim is None:
                 detail = f"{self._sessions.sessions_max} sessions are open, which is the limit"
                 raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
-            _log.warning("closing an abandoned session, because too many are open", session=gone.id, client=gone.client)
-            await self._sessions.close(gone, expired=True)
+            _log.warning("closing an abandoned session, because too many are open", session=victim.id, client=victim.client)
+            await self._sessions.close(victim, expired=True)
 
     def _dispensable(self) -> LiveSession | None:
         """The session that has been silent longest and is not needed. Sessions whose open files are unknown are excluded."""
-        silent = [one for one in self._sessions if one.stream is None and not one.is_unlisted and not one.closing]
-        silent = [one for one in silent if not one.used or self._is_idle(one)]
-        silent.sort(key=lambda one: (one.used, one.last_contact_s))
-        return next((one for one in silent if not self._owner.is_needed(one)), None)
+        silent = [
+            session for session in self._sessions if session.stream is None and not session.is_unlisted and not session.closing
+        ]
+        silent = [session for session in silent if not session.used or self._is_idle(session)]
+        silent.sort(key=lambda session: (session.used, session.last_contact_s))
+        return next((session for session in silent if not self._owner.is_needed(session)), None)
 
     def _is_idle(self, session: LiveSession) -> bool:
         return self._sessions.silent_s(session) > IDLE_S

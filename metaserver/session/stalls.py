@@ -1,7 +1,8 @@
-"""The requests that have stalled a leader, and whom a node refuses because of them.
+"""Records the requests that have stalled a leader, and decides which clients a node refuses because of them.
 
-Each node keeps them in memory for KEPT_S. The stalled node may no longer lead, so it cannot use the log: it tells the others on
-their admin ports. The offender is a token, or a certificate at one address. On a server without TLS it is only the session.
+Each node keeps the records in memory for KEPT_S. The stalled node may no longer lead, so it cannot use the log. It notifies the
+other nodes on their admin ports instead. The offender is a token, or a certificate at one address. On a server without TLS it
+is only the session.
 
     its first stall      the session expires; it cannot be woken, and the offender gets no new one, for REFUSED_S
     each further one     twice as long, and the offender's other mounts must wait too
@@ -27,7 +28,7 @@ from keelfs.protos.meta_pb2 import End
 
 _log = get_logger(__name__)
 
-#: An operation in the log cannot be interrupted. It counts as a stall from the shortest election time-out on.
+#: Applying an operation cannot be interrupted. It counts as a stall if it takes this long, the shortest election timeout.
 APPLIED_S: Final = 1.0
 KEPT_S: Final = 3600.0
 KEPT_MAX: Final = 128
@@ -37,45 +38,50 @@ NAME_STALLS: Final = 3
 
 
 class Stalls:
-    """For the life of a server."""
+    """The recent stalls of all nodes. One object lasts as long as the server, across leaderships."""
 
     def __init__(self) -> None:
         self._stalls: deque[tuple[float, admin_pb2.Stall]] = deque(maxlen=KEPT_MAX)  # with their times, the oldest first
-        self.untold: Final[asyncio.Queue[admin_pb2.Stall]] = asyncio.Queue()  # for admin/stall_notices.py
+        self.to_report: Final[asyncio.Queue[admin_pb2.Stall]] = asyncio.Queue()  # for admin/stall_notices.py
 
     def note(self, stall: admin_pb2.Stall, *, is_own: bool) -> bool:
-        """Remember a stall of this node, or of another. False if it is known already."""
-        if any(stall == one for _, one in self._stalls):
+        """Record a stall of this node (`is_own`) or of another. Returns False if it is already recorded."""
+        if any(stall == recorded for _, recorded in self._stalls):
             return False
         self._stalls.append((time.monotonic(), stall))
         fields = {name: getattr(stall, name) for name in ("identity", "client", "address", "session", "operation", "node")}
         _log.error("a request has stalled the leader; its session is refused", seconds=round(stall.seconds, 1), **fields)
         if is_own:
-            self.untold.put_nowait(stall)
+            self.to_report.put_nowait(stall)
         return True
 
     def _recent(self) -> list[tuple[float, admin_pb2.Stall]]:
-        return [(at_s, one) for at_s, one in self._stalls if at_s > time.monotonic() - KEPT_S]
+        return [(at_s, stall) for at_s, stall in self._stalls if at_s > time.monotonic() - KEPT_S]
 
     def listed(self) -> list[admin_pb2.RecentStall]:
-        return [admin_pb2.RecentStall(stall=one, age_s=int(time.monotonic() - at_s)) for at_s, one in self._recent()]
+        return [admin_pb2.RecentStall(stall=stall, age_s=int(time.monotonic() - at_s)) for at_s, stall in self._recent()]
 
     def refusal(self, caller: RemoteCaller, session: int, *, is_open: bool) -> Ending | None:
-        """Why the caller may not use this session now. `is_open`: it is neither new nor dormant."""
+        """Return the ending for a caller that is refused because of stalls, or None.
+
+        `is_open` means that the session is neither new nor dormant.
+        """
         if not self._stalls:
             return None
         owner = owner_of(caller)
-        of_name = [pair for pair in self._recent() if name_of(pair[1].identity) == caller.name]
-        nearby = [pair for pair in of_name if pair[1].address == caller.address]
+        of_name = [(at_s, stall) for at_s, stall in self._recent() if name_of(stall.identity) == caller.name]
+        of_address = [(at_s, stall) for at_s, stall in of_name if stall.address == caller.address]
         if caller.insecure:
-            own = nearby = [pair for pair in nearby if pair[1].session == session]
+            of_caller = of_address = [(at_s, stall) for at_s, stall in of_address if stall.session == session]
         else:
-            same = nearby if owner == CERTIFICATE else of_name
-            own = [pair for pair in same if (pair[1].identity, pair[1].place) == (caller.identity, owner.place)]
-        request = next((one.request for _, one in reversed(own) if one.session == session), None)
-        if own and (request is not None or len(own) > 1 or not is_open) and (ending := self._ending(own, request or 0)):
+            candidates = of_address if owner == CERTIFICATE else of_name
+            offender = (caller.identity, owner.place)
+            of_caller = [(at_s, stall) for at_s, stall in candidates if (stall.identity, stall.place) == offender]
+        request = next((stall.request for _, stall in reversed(of_caller) if stall.session == session), None)
+        is_affected = request is not None or len(of_caller) > 1 or not is_open
+        if of_caller and is_affected and (ending := self._ending(of_caller, request or 0)):
             return ending
-        return self._ending(nearby[NAME_STALLS - 1 :], 0) if len(nearby) >= NAME_STALLS and not is_open else None
+        return self._ending(of_address[NAME_STALLS - 1 :], 0) if len(of_address) >= NAME_STALLS and not is_open else None
 
     def _ending(self, stalls: list[tuple[float, admin_pb2.Stall]], request: int) -> Ending | None:
         at_s, last = stalls[-1]

@@ -1,4 +1,4 @@
-"""The streams of one leadership or proxy: what ends them all, or all of one volume, and what they are all told."""
+"""Tracks the streams of one leadership or proxy, in order to notify or end all of them, or all of one volume."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ _SESSIONS_STEP: Final = 256
 
 
 class StreamTable:
-    """One role's streams. `closed`: why no more are accepted. `addresses`: the nodes' client addresses at the start."""
+    """The open streams of one role.
+
+    Once `closed` is set, new streams are refused with that ending. `addresses` are the nodes' initial client addresses.
+    """
 
     def __init__(self, txn: ReadTxn, addresses: Sequence[str]) -> None:
         self._txn = txn
         self._streams: set[Stream] = set()
         self.closed: Ending | None = None
-        self._told_addresses, self._told_sessions = tuple(addresses), 0
-        self.freezes = 0  # counts when moves freeze or thaw volumes, because an attach that waits must notice that
-        self._frozen_at: dict[int, int] = {}  # the count, by volume
+        self._announced_addresses, self._announced_sessions = tuple(addresses), 0
+        self.freezes = 0  # incremented when a move freezes or thaws a volume, so that a waiting attach can detect it
+        self._frozen_at: dict[int, int] = {}  # volume -> the value of `freezes` at its last freeze
 
     def add(self, stream: Stream) -> None:
         self._streams.add(stream)
@@ -70,16 +73,16 @@ class StreamTable:
 
     def announce_members(self, addresses: Sequence[str], sessions: int) -> None:
         """Send clients the nodes' addresses when they have changed, and the number of sessions when it has changed a lot."""
-        told = self._told_sessions
-        if tuple(addresses) == self._told_addresses and abs(sessions - told) <= max(_SESSIONS_STEP, told // 2):
+        previous = self._announced_sessions
+        if tuple(addresses) == self._announced_addresses and abs(sessions - previous) <= max(_SESSIONS_STEP, previous // 2):
             return
-        self._told_addresses, self._told_sessions = tuple(addresses), sessions
+        self._announced_addresses, self._announced_sessions = tuple(addresses), sessions
         members = Notification(members=meta_pb2.Members(addresses=addresses, sessions=sessions))
         for stream in self._streams:
             stream.notify(members)
 
     def announce_limits(self, volume: int, limited: bool) -> None:
-        """Tell every client of a volume whether it has limits now."""
+        """Notify every client of a volume whether it has limits now."""
         for stream in self._streams:
             if stream.volume == volume:
                 stream.notify(Notification(limits_changed=meta_pb2.LimitsChanged(limited=limited)))
@@ -97,7 +100,7 @@ class StreamTable:
     def _on_moved(self, item: Item, _: Result) -> None:
         """End a volume's streams when its data moves, or its rules change: clients learn both when they attach again."""
         if isinstance(item.op, SetVolume) and (item.op.moves_data or item.op.changes_rules):
-            for stream in [one for one in self._streams if one.volume == item.op.volume]:
+            for stream in [stream for stream in self._streams if stream.volume == item.op.volume]:
                 stream.end(MOVED)
 
     def _on_leaving(self, item: Item, result: Result) -> None:
@@ -107,7 +110,7 @@ class StreamTable:
             self._freeze(item.op.volume)
 
     def _on_placed(self, item: Item, _: Result) -> None:
-        """End the streams of a copy that turns out to be outdated. Their next attach gets a referral."""
+        """End a volume's streams if this Raft group's copy of it is outdated. Their next attach gets a referral."""
         assert isinstance(item.op, SetPlace)
         with contextlib.suppress(FsError, CorruptState):
             if catalog.is_outdated(self._txn, volume := reads.volume_by_name(self._txn, item.op.name).id):
@@ -116,5 +119,5 @@ class StreamTable:
     def _freeze(self, volume: int) -> None:
         self.freezes += 1
         self._frozen_at[volume] = self.freezes
-        for stream in [one for one in self._streams if one.volume == volume]:
+        for stream in [stream for stream in self._streams if stream.volume == volume]:
             stream.end(FROZEN)

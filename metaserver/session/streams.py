@@ -25,14 +25,17 @@ from keelfs.protos.lease_times import LEASE_S
 #: At this rate, one identity needs eight years to use up the slice numbers.
 NUMBERS_PER_S: Final = 1 << 20
 NUMBERS_CREDIT_S: Final = 64.0
-#: For an identity, for the tokens of one directory, and for one token.
+#: Both tuples have one value for each level of budget: an identity, its tokens for one directory, and one token.
 _NUMBERS_PARTS: Final = (1.0, 1 / 2, 1 / 4)
 CLONES_MAX: Final = (3, 2, 2)  # the leader runs four at a time
 
 
 @dataclass(slots=True, eq=False)
 class StreamBudget:
-    """The budget of an identity, its tokens for one directory, or one token. `above`: those that include it, widest first."""
+    """The budget of an identity, of its tokens for one directory, or of one token.
+
+    `above` has the enclosing budgets, widest first.
+    """
 
     share: Share
     above: tuple[StreamBudget, ...] = ()
@@ -51,19 +54,22 @@ class StreamBudget:
         """The budgets from the identity's down to this one."""
         return (*self.above, self)
 
-    def has_capacity(self, used: Callable[[StreamBudget], int], most: int) -> bool:
-        """Whether one more fits into the identity's limit, and leaves its other tokens their reserve."""
+    def has_capacity(self, used: Callable[[StreamBudget], int], limit: int) -> bool:
+        """Whether one more unit of a resource fits into the identity's `limit`, and leaves its other tokens their reserve.
+
+        `used` returns how many units a budget has.
+        """
         identity, *parts = self.levels
-        free = most - used(identity)
-        return free > 0 and all(map(leaves_reserve, map(used, reversed(parts)), (free, free), reserves(most)))
+        free = limit - used(identity)
+        return free > 0 and all(map(leaves_reserve, map(used, reversed(parts)), (free, free), reserves(limit)))
 
     def take_numbers(self, count: int) -> FsError | None:
-        """Count allocated inode or slice numbers. Above the rate, returns the refusal instead."""
+        """Charge `count` new inode or slice numbers and return None, or return EAGAIN if the rate limit is exceeded."""
         now_s = self.share.clock()
-        if not self.is_admin and any(one.numbers_until_s > now_s for one in self.levels):
+        if not self.is_admin and any(level.numbers_until_s > now_s for level in self.levels):
             return FsError(errno.EAGAIN, "this identity or token allocates too many numbers a second; try again later")
-        for one, part in zip(self.levels, _NUMBERS_PARTS, strict=False):
-            one.numbers_until_s = max(one.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / (NUMBERS_PER_S * part)
+        for level, part in zip(self.levels, _NUMBERS_PARTS, strict=False):
+            level.numbers_until_s = max(level.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / (NUMBERS_PER_S * part)
         return None
 
 
@@ -84,9 +90,12 @@ class Stream(Outbox):
         time: NodeTime | None = None,
         position: Callable[[], int] | None = None,
     ) -> None:
-        """`on_error` gets the exceptions of the stream's work. `guard`: None if the grant allows everything in the volume.
-        `barrier`: None if the state is always current enough for a read. `position`: for a mirror's
-        streams, the index of the changelog's newest record."""
+        """Create a stream and its lane.
+
+        `on_error` is called with the exceptions of the stream's work. `guard` is None if the grant allows everything in the
+        volume. `barrier` is None if the state is always current enough for a read. For a mirror's streams, `position` returns
+        the index of the changelog's newest record.
+        """
         super().__init__(time, position)
         self.volume: Final = volume
         self.session: Final = session
@@ -96,26 +105,26 @@ class Stream(Outbox):
         self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.token, throttle)
         self.slot = 0  # identifies the stream in the table of watches (watches.py)
         self.bit = 0  # 1 << slot
-        self.extra_watches = 0  # beyond the usual limit, for open files
-        self.watcher: Stream | None = None  # stands for it in that table, if it comes through a proxy
-        self.process = 0  # as in Attach
-        self.proxy = ""  # the name of that node
+        self.extra_watches = 0  # how many watches it may have beyond the usual limit, for open files
+        self.watcher: Stream | None = None  # if it comes through a proxy: the stream that holds its watches
+        self.process = 0  # identifies the client's process, as in Attach
+        self.proxy = ""  # the name of the proxy through which it comes, if any
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
         self.rests = False  # the client lets its lease lapse, and goes on acknowledging
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
         self.keeps_pages = False  # until its first frame, the client may show the pages that an earlier stream has watched
-        self.reads_under_lease = False  # whether the leader honours ClientFrame.has_lease
+        self.reads_under_lease = False  # whether the leader honors ClientFrame.has_lease
         self.snapshot = 0  # the number of the snapshot that the session's root is in
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)
 
     def make_way(self, process: int) -> None:
-        """End, because this process has attached a newer stream."""
+        """End this stream, because the client process `process` has attached a newer one."""
         self.end(TAKEN_OVER if process > self.process else REPLACED)
 
     def awaited_until_s(self, now_s: float) -> float:
-        """The time until which a change of this moment waits for the client's acknowledgement."""
+        """Return the time until which a change that is applied at `now_s` waits for the client's acknowledgement."""
         return now_s + LEASE_S if self.rests and self.ending is None else self.lease_ends_s

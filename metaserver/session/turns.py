@@ -1,9 +1,9 @@
 """Divides the leader's time and its write queue between identities, by deficit round robin.
 
-    share      what one identity has of the leader: time, places in the write queue, memory
+    share      one identity's part of the leader's time, write queue and memory
     allowance  how much of these a share gets at a time
     lane       the work of one stream, within its identity's share
-    token      whose lanes these are within the identity (limits/owners.py). Tokens take turns, and so do a token's lanes
+    token      the owner of a lane within the identity (limits/owners.py). Tokens take turns, and so do a token's lanes
     turn       the time for which a share works without a break. The time that it has used is its debt
     round      an iteration of the event loop, which pays off a part of each share's debt
 
@@ -48,16 +48,16 @@ class Allowance(NamedTuple):
     """What a share gets at a time."""
 
     turn_s: float
-    writes: float  # the weight of its changes without a result (serving/changes.py)
-    entries: int  # in one page of a listing
+    writes: float  # the maximum weight of its unanswered changes (serving/changes.py)
+    entries: int  # the maximum number of entries in one page of a listing
     tasks: int = 1  # how many waiting tasks, such as attaches, a turn starts
-    #: Debt is forgiven after so many rounds. The frames of a thousand mounts add to it faster than rounds pay it off.
+    #: Debt is forgiven after this many rounds. The frames of a thousand mounts add to it faster than rounds pay it off.
     rounds_max: float = math.inf
 
 
 SHARED: Final = Allowance(0.001, 128, 512)
 ALONE: Final = Allowance(0.02, 4096, 4096, tasks=16, rounds_max=4)  # no other identity is connected
-#: A server without TLS knows no identities. Its turns end all the same, or renewals and Raft would wait behind all requests.
+#: A server without TLS has no identities. Its turns are still limited, or renewals and Raft would wait behind all requests.
 UNLIMITED: Final = ALONE._replace(writes=math.inf, rounds_max=1)
 
 #: The time that a change is charged in advance for each unit of its weight: that of a create.
@@ -66,14 +66,14 @@ UNIT_S: Final = 30e-6
 ROUNDS: Final = 4
 #: Turns that a new frame may use at once, on credit. Splitting an ordinary frame would cost a further log entry.
 BURST: Final = 3
-#: Memory for requests that wait. A mount never sends as much as LANE_BYTES_MAX.
+#: Limits on the memory of waiting requests. A mount never sends as much as LANE_BYTES_MAX.
 LANE_BYTES_MAX: Final = 40 << 20
 SHARE_BYTES_MAX: Final = 64 << 20
-#: What each lane may still have while its share is above SHARE_BYTES_MAX. So much does not count towards MEMORY_MAX.
+#: The memory that each lane may still use while its share is above SHARE_BYTES_MAX. It does not count toward MEMORY_MAX.
 LANE_BYTES_MIN: Final = 32 << 10
-#: Requests that wait, unfinished frames and unsent answers of one share. The allocator needs up to a third more.
+#: The limit on one share's waiting requests, incomplete frames and unsent answers. The allocator needs up to a third more.
 MEMORY_MAX: Final = 160 << 20
-_STUCK_S: Final = 2.0  # for so long, a lane has been above LANE_BYTES_MIN
+_STUCK_S: Final = 2.0  # a lane counts as stuck after this long above LANE_BYTES_MIN
 RECALLED_WRITES: Final = 1024
 IN_FLIGHT_MIN: Final = 256
 
@@ -95,11 +95,12 @@ class Share:
         self.is_due = False  # a round is scheduled, and new work waits for it
         # Lanes with work, the next one first. There may be thousands, so no turn goes through all of them.
         self.lanes: Final[FairQueue[Lane]] = FairQueue()
-        self.write_blocked: Final[FairQueue[Lane]] = FairQueue()  # were next, but found the write queue full
-        self.recalled: Final[FairQueue[Lane]] = FairQueue()  # are in one of the other two as well
-        self.turn_ended: Final = asyncio.Event()  # never stays set
+        self.write_blocked: Final[FairQueue[Lane]] = FairQueue()  # lanes that found the write queue full at their turn
+        # Lanes with a recall; each is also in one of the queues above.
+        self.recalled: Final[FairQueue[Lane]] = FairQueue()
+        self.turn_ended: Final = asyncio.Event()  # set and cleared at once, to wake the current waiters
         self._tasks: FairQueue[tuple[TokenOwner, asyncio.Future[None]]] = FairQueue()
-        self._preferred: TokenOwner | None = None  # whose recalled lane had the last turn
+        self._preferred: TokenOwner | None = None  # the token whose recalled lane had the last turn
 
     @property
     def has_work(self) -> bool:
@@ -107,19 +108,23 @@ class Share:
         return bool(self.lanes or self.write_blocked)
 
     def dequeue(self, lane: Lane) -> None:
-        """Take a lane out of the queues for a turn."""
+        """Remove a lane from all queues in which it waits for a turn."""
         for queue in (self.lanes, self.write_blocked, self.recalled):
             queue.discard(lane.token, lane)
 
     def shed(self) -> None:
-        """End streams of the tokens with the most memory, until a quarter is free. Those that are stuck go first, then the
-        newest, so that a crowd of honest mounts makes progress."""
+        """End streams of the tokens that use the most memory, until a quarter of MEMORY_MAX is free.
+
+        Stuck lanes are ended first, and then the newest, so that a crowd of well-behaved mounts makes progress.
+        """
         stuck_s, large_lanes = self.clock() - _STUCK_S, self.large_lanes
-        for lanes, part in excess([(one.token, one) for one in large_lanes], lambda one: one.memory_bytes, MEMORY_MAX * 3 // 4):
-            over = sum(one.memory_bytes for one in lanes) - part
-            for lane in sorted(lanes, key=lambda one: (large_lanes[one] > stuck_s, -large_lanes[one])):
-                if over > 0:
-                    over -= lane.memory_bytes
+        for lanes, fair_part in excess(
+            [(lane.token, lane) for lane in large_lanes], lambda lane: lane.memory_bytes, MEMORY_MAX * 3 // 4
+        ):
+            excess_bytes = sum(lane.memory_bytes for lane in lanes) - fair_part
+            for lane in sorted(lanes, key=lambda lane: (large_lanes[lane] > stuck_s, -large_lanes[lane])):
+                if excess_bytes > 0:
+                    excess_bytes -= lane.memory_bytes
                     lane.shed()
 
     def charge(self, seconds: float) -> None:
@@ -135,7 +140,7 @@ class Share:
             asyncio.get_running_loop().call_soon(self._round)
 
     async def turn(self, token: TokenOwner = CERTIFICATE) -> None:
-        """Wait until a task may work for this identity. It must charge its time."""
+        """Wait until the calling task may work for this identity. The task must then `charge` the time that it uses."""
         if self.is_due:
             future = asyncio.get_running_loop().create_future()
             self._tasks.add(token, (token, future))
@@ -180,22 +185,24 @@ class Share:
         self.turn_ended.clear()
 
     def _next_lane(self) -> Lane | None:
-        """Choose a lane that is ready. One that must answer a recall goes first, but other tokens get every second turn."""
-        found, blocked, preferred = None, [], self._preferred
+        """Choose a ready lane. A lane that must answer a recall goes first, but other tokens get every second turn."""
+        next_lane = None
+        blocked = []
+        preferred = self._preferred
         queues = [self.recalled, self.write_blocked if self.writes < self.allowance.writes else (), self.lanes]
         if preferred is not None and (self.lanes.has_other(preferred) or self.write_blocked.has_other(preferred)):
             queues.append(queues.pop(0))
         for lane in chain(*queues):
             if lane.is_ready:
-                found = lane
+                next_lane = lane
                 break
             if lane.is_write_blocked:
                 blocked.append(lane)
         for lane in blocked:
             self.lanes.discard(lane.token, lane)
             self.write_blocked.add(lane.token, lane)
-        self._preferred = found.token if found is not None and found.stream.recalls else None
-        return found
+        self._preferred = next_lane.token if next_lane is not None and next_lane.stream.recalls else None
+        return next_lane
 
 
 class _Job(NamedTuple):
@@ -206,8 +213,11 @@ class _Job(NamedTuple):
 
 
 class Lane:
-    """The work of one stream. Work that runs must watch `ends_s`, and hand its rest to `interrupt`. `on_error` gets its
-    exceptions."""
+    """The queue of one stream's work.
+
+    Running work must check the clock against `ends_s`, and pass whatever remains to `interrupt`. `on_error` is called with the
+    work's exceptions.
+    """
 
     def __init__(
         self,
@@ -221,7 +231,7 @@ class Lane:
         self.token: Final = token
         self.throttle: Final = throttle or Throttle()
         self.on_shed: Callable[[], None] = lambda: None  # the connection must free its buffers
-        self.memory_bytes = 0  # what counts in its share's
+        self.memory_bytes = 0  # this lane's part of `share.memory_bytes`
         self._buffered_bytes = 0
         self._is_shed = False
         self._running_bytes = 0
@@ -239,6 +249,7 @@ class Lane:
     def begin(self, now_s: float, size: int = 0) -> bool:
         """Whether a new frame may be handled at once. If so, call `finish` afterwards; otherwise `enqueue`."""
         share = self.share
+        # A new frame must not overtake queued work, or the stream's changes would enter the log out of order.
         if share.is_due or self._frames or self._resumed or (share.held_bytes > SHARE_BYTES_MAX and self._is_crowded):
             return False
         self._running_bytes = size
@@ -267,8 +278,11 @@ class Lane:
         self._ask_for_turn()
 
     def interrupt(self, rest: Callable[[], None], *, writes: bool = False, after: asyncio.Future[None] | None = None) -> None:
-        """Continue the running work with `rest` in a later turn. `writes`: it needs a place in the write queue. It waits for
-        `after`, and so does all work behind it."""
+        """Stop the running work, and continue it with `rest` in a later turn.
+
+        `writes` means that `rest` needs a place in the write queue. If `after` is given, `rest` and all work behind it wait for
+        that future.
+        """
         assert self._running is not None
         self._running.appendleft(_Job(rest, self._running_bytes, writes, after))
         if after is not None:
@@ -290,7 +304,7 @@ class Lane:
             self.stream.in_flight -= count
 
     def begin_write(self, weight: int, steps: int = 1) -> None:
-        """Count a change that waits for its result, and charge the time that it will take. `steps`: of a run."""
+        """Count a submitted change, and charge its expected time in advance. `steps` is the number of steps if it is a run."""
         self.stream.in_flight += 1
         self.throttle.changes += steps if weight else 0
         self.share.writes += weight
@@ -320,27 +334,28 @@ class Lane:
             self._run(self._resumed, work, size)
 
     def hold(self, size: int) -> None:
-        """Count the memory of requests that wait."""
+        """Add `size` bytes, which may be negative, to the memory of the waiting requests."""
         share = self.share
         self.held_bytes += size
         share.held_bytes += size
-        if held := share.held_by.pop(self.token, 0) + size:
-            share.held_by[self.token] = held
+        if token_bytes := share.held_by.pop(self.token, 0) + size:
+            share.held_by[self.token] = token_bytes
         self.buffer(self._buffered_bytes)
 
     def buffer(self, size: int) -> None:
         """Record how many bytes the connection has not yet handed over or sent. This may end streams."""
-        self._buffered_bytes, share = size, self.share
-        counted = 0 if self._is_shed else max(self.held_bytes + size - LANE_BYTES_MIN, 0)
-        if not (grown := counted - self.memory_bytes):
+        self._buffered_bytes = size
+        share = self.share
+        counted_bytes = 0 if self._is_shed else max(self.held_bytes + size - LANE_BYTES_MIN, 0)
+        if not (growth := counted_bytes - self.memory_bytes):
             return
-        if not counted:
+        if not counted_bytes:
             del share.large_lanes[self]
         elif not self.memory_bytes:
             share.large_lanes[self] = share.clock()
-        self.memory_bytes = counted
-        share.memory_bytes += grown
-        if grown > 0 and share.memory_bytes > MEMORY_MAX:
+        self.memory_bytes = counted_bytes
+        share.memory_bytes += growth
+        if growth > 0 and share.memory_bytes > MEMORY_MAX:
             share.shed()
 
     def shed(self) -> None:
@@ -356,14 +371,17 @@ class Lane:
         self.on_shed()
 
     def release_stream(self) -> None:
-        """Break the reference cycles with a stream that has ended, because full collections are rare (server.py)."""
+        """Break the reference cycles with a stream that has ended, because full GC runs are rare (server.py)."""
         if not self.held_bytes:  # otherwise it may still have to be shed
-            ending, self.stream = self.stream.ending, Outbox()
-            self.stream.ending, self.on_shed, self._on_error = ending, lambda: None, lambda error: None
+            ending = self.stream.ending
+            self.stream = Outbox()
+            self.stream.ending = ending
+            self.on_shed = lambda: None
+            self._on_error = lambda error: None
 
     @property
     def _is_crowded(self) -> bool:
-        """Whether too many requests of the share wait, and this token has at least an average part of them."""
+        """Whether the share's waiting requests exceed SHARE_BYTES_MAX, and this token holds at least the average part."""
         share = self.share
         return SHARE_BYTES_MAX < share.held_bytes <= share.held_by.get(self.token, 0) * len(share.held_by)
 
@@ -404,10 +422,14 @@ class Lane:
 
     @property
     def is_ready(self) -> bool:
+        """Whether the lane's next job can run. The jobs of an ended stream always can, because running discards them."""
         queue, stream = self._resumed or self._frames, self.stream
         if not queue or stream.ending is not None:
             return bool(queue)
-        if self.is_write_blocked or self._is_backed_up or not ((after := queue[0].after) is None or after.done()):
+        if self.is_write_blocked or self._is_backed_up:
+            return False
+        after = queue[0].after
+        if after is not None and not after.done():
             return False
         in_flight_max = IN_FLIGHT_MIN if self._is_crowded else self._in_flight_max
         return queue is self._resumed or stream.in_flight < in_flight_max
@@ -439,7 +461,7 @@ class Lane:
                 self.share.wake()  # for `wait_for_capacity`
             self.hold(-size)
         if self.stream.ending is not None:
-            return  # the client asks again on another stream
+            return  # the client resends the requests on its next stream
         began_s, self._running_bytes = self.share.clock(), size
         self._running, self.ends_s = queue, began_s + self.share.allowance.turn_s
         try:

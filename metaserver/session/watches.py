@@ -17,9 +17,9 @@ from typing import Final
 
 #: The credit of a new directory watch: enough for one file to be created, written and renamed.
 FIRST_CREDIT: Final = 4
-#: The most credit per stream. Months of lookups must not keep a writer from an exclusive lease for hours.
+#: The maximum credit per stream. Without it, months of lookups could keep a writer from an exclusive lease for hours.
 CREDIT_MAX: Final = 1 << 14
-#: A listing watches each excluded child, so they must be few.
+#: Each listing adds a watch for every excluded child, so there must be few of them.
 _EXCLUDED_MAX: Final = 8
 _PAGE_INODES: Final = 256
 
@@ -34,11 +34,14 @@ def slots(streams: int) -> Iterator[int]:
 
 @dataclass(slots=True, eq=False)
 class _Page:
-    """Some inodes that one stream was the last to watch, the oldest first. A search for a stream's watches skips the pages of
-    others. An index for each stream would instead take memory for each reader of a data set."""
+    """A group of inodes that the same stream was the last to watch, oldest first.
+
+    Pages let a search for one stream's watches skip the inodes that only other streams watch. An index per stream would do that
+    too, but would take memory for each reader of a data set.
+    """
 
     inodes: dict[int, None] = field(default_factory=dict)
-    streams: int = 0  # all that watch one of the inodes, and some that did
+    streams: int = 0  # the streams that watch any of the inodes, and possibly some that no longer do
 
 
 @dataclass(slots=True)
@@ -51,7 +54,7 @@ class Watchers:
     credit: int = 0  # the invalidations that the directory watches may still cause together
     excluded: tuple[int, ...] = ()  # children that have changed lately, which the directory watches do not cover
     names: dict[bytes, int] | None = None
-    any_name: int = 0  # all streams in `names`, and some that have been there
+    any_name: int = 0  # all streams in `names`, and possibly some that were removed from it
     page: _Page | None = None
 
     @property
@@ -64,15 +67,16 @@ class Watchers:
         return 0 if child in self.excluded else self.directory
 
 
-_NOBODY: Final = Watchers()
+_NO_WATCHERS: Final = Watchers()
 
 
 def _union(streams: int, more: int) -> int:
-    return streams | more if streams else more  # a high bit is a large object, which many watches can share
+    # An integer with a high bit is a large object. Returning `more` itself lets many watches share it.
+    return streams | more if streams else more
 
 
 class WatchTable:
-    """`counts`: the number of watches of each slot."""
+    """The watches of all streams, by inode. `counts` has the number of watches of each slot."""
 
     def __init__(self) -> None:
         self._watchers: dict[int, Watchers] = {}  # by inode
@@ -90,29 +94,29 @@ class WatchTable:
 
     def of(self, ino: int) -> Watchers:
         """The watchers of an inode. Do not change the result."""
-        return self._watchers.get(ino, _NOBODY)
+        return self._watchers.get(ino, _NO_WATCHERS)
 
     # --- adding ---
 
     def watch_inode(self, streams: int, ino: int, *, only_pages: bool = False) -> None:
-        watchers = self._renew(streams, ino)
+        watchers = self._touch(streams, ino)
         self._count(streams & ~watchers.inode, 1)
         watchers.inode = _union(watchers.inode, streams)
         if not only_pages:
             watchers.attributes = _union(watchers.attributes, streams)
 
     def watch_name(self, stream: int, directory: int, name: bytes) -> None:
-        watchers = self._renew(stream, directory)
+        watchers = self._touch(stream, directory)
         if watchers.names is None:
             watchers.names = {}
-        before = watchers.names.get(name, 0)
-        self._name_count += not before
-        self._count(stream & ~before, 1)
-        watchers.names[name] = _union(before, stream)
+        name_watchers = watchers.names.get(name, 0)
+        self._name_count += not name_watchers
+        self._count(stream & ~name_watchers, 1)
+        watchers.names[name] = _union(name_watchers, stream)
         watchers.any_name = _union(watchers.any_name, stream)
 
     def watch_directory(self, stream: int, ino: int, credit: int = 0) -> None:
-        watchers = self._renew(stream, ino)
+        watchers = self._touch(stream, ino)
         if not watchers.directory & stream:
             self._count(stream, 1)
             watchers.directory = _union(watchers.directory, stream)
@@ -122,6 +126,7 @@ class WatchTable:
     def exclude(self, directory: int, child: int) -> None:
         """Stop covering a child with the directory watches. Each stream that still caches it needs a watch on it."""
         if (watchers := self.of(directory)).covering(child):
+            # Dropping the oldest exclusion is safe: covering a child again can only cause a needless invalidation.
             watchers.excluded = (*watchers.excluded[1 - _EXCLUDED_MAX :], child)
 
     def include(self, directory: int, child: int | None = None) -> None:
@@ -132,7 +137,7 @@ class WatchTable:
     # --- ending ---
 
     def spend_credit(self, directory: int, invalidations: int) -> bool:
-        """Take credit from a directory's watches. False if they have too little."""
+        """Spend a directory's credit on `invalidations`. Returns False, and spends nothing, if the credit is too low."""
         watchers = self._watchers[directory]
         if watchers.credit < invalidations:
             return False
@@ -140,7 +145,10 @@ class WatchTable:
         return True
 
     def end_inode_watches(self, streams: int, ino: int, *, keep_pages: bool = False) -> int:
-        """End these streams' watches on an inode. Returns those that need an invalidation."""
+        """End these streams' watches on an inode, and return the streams that need an invalidation.
+
+        With `keep_pages`, only the watches on the attributes end, and those on the file's pages remain.
+        """
         watchers = self.of(ino)
         ended = streams & (watchers.attributes if keep_pages else watchers.inode)
         if ended:
@@ -152,7 +160,7 @@ class WatchTable:
         return ended
 
     def end_name_watches(self, streams: int, directory: int, name: bytes) -> int:
-        """End these streams' watches on a name. Returns those that had one."""
+        """End these streams' watches on a name, and return the streams that had such a watch."""
         names = self.of(directory).names
         if names is None or not (ended := streams & names.get(name, 0)):
             return 0
@@ -191,22 +199,26 @@ class WatchTable:
             self.end_all_watches(streams, ino)
 
     def oldest(self, excess: Mapping[int, int]) -> list[tuple[int, int]]:
-        """Choose the watches to evict, given a number for each slot. Returns inodes, each with its streams."""
-        missing = {slot: count for slot, count in excess.items() if count > 0}
-        streams, chosen = sum(1 << slot for slot in missing), []
+        """Choose the oldest watches to evict. `excess` maps each slot to how many it must lose.
+
+        Returns pairs of an inode and the streams whose watches on it are to end.
+        """
+        to_evict = {slot: count for slot, count in excess.items() if count > 0}
+        streams = sum(1 << slot for slot in to_evict)
+        victims = []
         for ino in self._watched_by(streams):
             if not streams:
                 break
             watchers = self._watchers[ino]
             if ino < 0 or not (evicted := streams & (watchers.inode | watchers.of_entries)):  # negative: a whole snapshot
                 continue
-            chosen.append((ino, evicted))
+            victims.append((ino, evicted))
             for watching in (watchers.inode, watchers.directory, *(watchers.names or {}).values()):
                 for slot in slots(watching & streams):
-                    missing[slot] -= 1
-                    if not missing[slot]:
+                    to_evict[slot] -= 1
+                    if not to_evict[slot]:
                         streams ^= 1 << slot
-        return chosen
+        return victims
 
     def _watched_by(self, streams: int) -> Iterator[int]:
         """Yield the inodes that any of these streams watches, roughly the oldest first."""
@@ -219,11 +231,14 @@ class WatchTable:
                     yield ino
             page.streams = page.streams & ~streams | watching
 
-    def _renew(self, streams: int, ino: int) -> Watchers:
-        """Make an inode the newest, before these streams get a watch on it."""
+    def _touch(self, streams: int, ino: int) -> Watchers:
+        """Mark an inode as the most recently watched, and return its watchers. Call this before adding a watch for
+        `streams`.
+        """
         if (watchers := self._watchers.get(ino)) is None:
             watchers = self._watchers[ino] = Watchers()
-        page = self._open_pages.get(slot := streams.bit_length() - 1)
+        slot = streams.bit_length() - 1
+        page = self._open_pages.get(slot)
         if page is None or len(page.inodes) >= _PAGE_INODES:
             page = self._open_pages[slot] = _Page()
         if watchers.page is page:
@@ -250,18 +265,20 @@ class WatchTable:
             if not (watchers.inode or watchers.names):
                 self._leave_page(self._watchers.pop(ino).page, ino)
 
-    def _count(self, streams: int, by: int) -> None:
+    def _count(self, streams: int, delta: int) -> None:
         if streams:
             for slot in slots(streams):
-                self.counts[slot] += by
+                self.counts[slot] += delta
 
 
 @dataclass(slots=True)
 class ProxyWatches:
-    """At the leader: what the mounts of one proxy may have cached in one volume. Each inode covers its children too.
+    """The leader's record of what one proxy's mounts may have cached in one volume. Each inode covers its children too.
 
-    These watches need not end, because a change costs at most one message for each node. Beyond `limit`, they cover ever
-    wider ranges of inode numbers, so that files which were made at other times or by other mounts stay uncovered."""
+    These watches need not end, because a change costs at most one message for each node. When there are more than `limit`, they
+    are merged into ever wider ranges of inode numbers. Unlike a watch on everything, ranges leave out most files that were
+    created at other times or by other mounts.
+    """
 
     limit: int
     ranges: set[int] | None  # inode numbers without their lowest `shift` bits. None: everything
@@ -276,6 +293,7 @@ class ProxyWatches:
 
     def forget(self, inodes: Iterable[int]) -> None:
         """Drop the watches on inodes that no longer exist."""
+        # A merged range must stay, because it may also cover inodes that still exist.
         if self.ranges is not None and not self.shift:
             self.ranges.difference_update(inodes)
 

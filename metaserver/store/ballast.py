@@ -1,7 +1,7 @@
-"""A file that only holds disk space, so that a node can delete, start and revoke after something else has filled its disk.
+"""A file that reserves disk space, so that a node can delete, start and revoke after something else has filled its disk.
 
 A deletion needs a log entry, and the log is trimmed only after a checkpoint. Both need space before they free any. The file is
-given up piece by piece, when the space is needed, because whatever has filled the disk would soon take the rest too.
+released piece by piece, when the space is needed, because whatever has filled the disk would soon take the rest too.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 SIZE_BYTES: Final = 8 << 20
-#: What checkpoints must leave of the file, and what the log must leave.
+#: Checkpoints may shrink the file down to the first size, and the log down to the second.
 _FOR_LOG_BYTES: Final = 4 << 20
 _FOR_EMERGENCIES_BYTES: Final = 2 << 20
 #: Enough for a small segment of the log, and a few small files.
@@ -36,7 +36,7 @@ class Ballast:
         return self.data_dir / "state" / "ballast"
 
     def refill(self) -> None:
-        """Bring the file to its full size, if that leaves as much space free."""
+        """Grow the file to its full size, if the disk has at least twice the missing bytes free."""
         with contextlib.suppress(OSError):
             if self.path.stat().st_size >= SIZE_BYTES:  # opening it for writing would wait for a disk that hangs
                 return
@@ -48,7 +48,7 @@ class Ballast:
         return shutil.disk_usage(self.data_dir).free >= size + 2 * self.reserve_bytes
 
     def is_disk_full(self) -> bool:
-        """Whether a revocation may find no room. Raises OSError."""
+        """Whether the disk may be too full even to log a revocation. Raises OSError."""
         return shutil.disk_usage(self.data_dir).free < _EMERGENCY_BYTES
 
     def release_for_checkpoint(self) -> None:
@@ -61,10 +61,10 @@ class Ballast:
         """Make room for the log entry of a start or a revocation."""
         self._release(_EMERGENCY_BYTES, 0)
 
-    def _release(self, size: int, kept_bytes: int) -> None:
+    def _release(self, size: int, min_bytes: int) -> None:
         with _resizing, contextlib.suppress(OSError), open(self.path, "r+b") as file:
-            if (held_bytes := file.seek(0, os.SEEK_END)) > kept_bytes:
-                file.truncate(max(held_bytes - size, kept_bytes))
+            if (file_bytes := file.seek(0, os.SEEK_END)) > min_bytes:
+                file.truncate(max(file_bytes - size, min_bytes))
                 os.fsync(file.fileno())  # a journaling file system reuses the blocks only after that
 
 

@@ -1,4 +1,4 @@
-"""Writes checkpoints: decides when changes in memory go to disk, and tells the server about overload and full disks.
+"""Writes checkpoints: decides when changes in memory go to disk, and notifies the server of overload and full disks.
 
 It owns the timer, the one worker thread that writes, and the result of the last attempt.
 
@@ -34,8 +34,9 @@ from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.consensus.timing import waiting_clock
 
-#: The share of the memory limits for background work by default. More makes checkpoints long, which slows the event loop.
-_SPARE: Final = 0.25
+#: The default fraction of the hard limits that background work may fill. More would make checkpoints long, which slows the
+#: event loop.
+_BACKGROUND_SHARE: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,12 +89,12 @@ class Checkpointer:
         self._one_at_a_time = asyncio.Lock()
         self._due = asyncio.Event()
         self._interval = Alarm(self._due.set, clock)
-        self._moved = asyncio.Event()
+        self._progress = asyncio.Event()
         self._tasks = BackgroundTasks()
         self._failed: StoreError | None = None
         self._full: StoreFull | None = None
         self._closing = False
-        self._began_s: float | None = None  # of the running checkpoint, by the waiting clock
+        self._began_s: float | None = None  # when the running checkpoint began, by `waiting_clock`
         self._last_wait_s = 0.0
 
     @property
@@ -139,23 +140,26 @@ class Checkpointer:
             self._due.set()
 
     async def below_limit(self) -> None:
-        """Return when not overloaded. Raises StoreFull when a full disk prevents that."""
+        """Wait until the changes in memory are below the hard limits. Raises StoreFull if a full disk prevents that."""
         while self.overloaded:
             if self._failed is not None:
                 raise self._failed
             if self._full is not None:
                 raise self._full
             self._due.set()
-            self._moved.clear()
-            await self._moved.wait()
+            self._progress.clear()
+            await self._progress.wait()
 
-    async def wait_for_capacity(self, share: float = _SPARE) -> None:
-        """Delay background work until the next checkpoint, if the changes in memory exceed this share of the hard limits and
-        the disk is not full. No longer, because clients alone can keep them above it."""
+    async def wait_for_capacity(self, share: float = _BACKGROUND_SHARE) -> None:
+        """Delay background work until the next checkpoint, if the changes in memory exceed `share` of the hard limits.
+
+        It waits for one checkpoint at most, because clients alone can keep the changes above that level. It does not wait if
+        the disk is full.
+        """
         if self._above(share) and self._failed is None and self._full is None:
             self._due.set()
-            self._moved.clear()
-            await self._moved.wait()
+            self._progress.clear()
+            await self._progress.wait()
 
     async def checkpoint_now(self) -> int:
         """Make everything applied before the call durable, and return its index. Raises StoreFull, StoreError.
@@ -177,10 +181,10 @@ class Checkpointer:
             finally:
                 if self._store.is_clean:
                     self._full = None  # the changes that did not fit are gone
-                self._moved.set()
+                self._progress.set()
 
     async def close(self) -> None:
-        """Write a last checkpoint and end the thread. The store stays open. Raises nothing: changes that could not be written
+        """Write a last checkpoint and stop the thread. The store stays open. Never raises: changes that could not be written
         are in the log, and `full_reason` or `failed` has the reason."""
         self._closing = True
         self._due.set()
@@ -218,7 +222,7 @@ class Checkpointer:
                 return self._fail(failure)
             finally:
                 self._began_s, self._last_wait_s = None, waiting_clock() - began_s
-                self._moved.set()
+                self._progress.set()
             return None
 
     async def _checkpoint(self) -> None:
@@ -236,6 +240,7 @@ class Checkpointer:
         dropped = store.checkpointed()
         self._full = None
         self._worker.submit(dropped.dissolve)
+        # The log may be trimmed only now. Until the checkpoint is durable, a crash needs those entries for its replay.
         self._on_durable(store.index_durable)
 
     def _fail(self, error: StoreError) -> StoreError:

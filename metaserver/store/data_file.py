@@ -1,4 +1,4 @@
-"""LMDB's data file: how it is made, opened, made durable, and found to be whole."""
+"""Creates, opens, syncs and verifies LMDB's data file."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from keelfs.metaserver.store import record
 from keelfs.metaserver.store.lmdb_errors import translated
 from keelfs.metaserver.store.page_walk import check_pages
 
-#: The 0.9 engine: its files can be read by every LMDB tool there is. An environment variable may not choose another one.
+#: Selects LMDB 0.9, whose files every LMDB tool can read. Passing it explicitly keeps an environment variable from choosing
+#: another version.
 ENGINE: Final = 0
 
 
 def environment(data: Path, map_bytes: int, readonly: bool, readahead: bool = False) -> lmdb.Environment:
-    """Why each of these settings: docs/internals/decisions/0001-overlay-over-lmdb.md."""
+    """Open the LMDB environment of a data file. docs/internals/decisions/0001-overlay-over-lmdb.md explains the settings."""
     return lmdb.open(
         str(data.parent),
         map_size=whole_pages(max(map_bytes, data.stat().st_size)),
@@ -38,16 +39,16 @@ def environment(data: Path, map_bytes: int, readonly: bool, readahead: bool = Fa
 
 
 def create(data: Path) -> None:
-    """Make a store with no keys, or none at all."""
-    fresh = data.with_name("data.mdb.new")
+    """Create an empty store atomically, so that a crash leaves either a complete data file or none."""
+    temporary = data.with_name("data.mdb.new")
     with translated(data):
         with suppress(FileNotFoundError):
-            fresh.unlink()
-        with lmdb.open(str(fresh), subdir=False, lock=False, map_size=1 << 20, mode=0o600, lib_version=ENGINE) as env:
+            temporary.unlink()
+        with lmdb.open(str(temporary), subdir=False, lock=False, map_size=1 << 20, mode=0o600, lib_version=ENGINE) as env:
             with env.begin(write=True) as txn:
                 txn.put(record.KEY, record.pack(record.StoreRecord(0)))
-            extend_to_last_page(fresh, env)
-        fresh.rename(data)
+            extend_to_last_page(temporary, env)
+        temporary.rename(data)
         sync_directory(data.parent, strict=True)
 
 
@@ -66,8 +67,8 @@ def sync(path: Path) -> None:
 def extend_to_last_page(data: Path, env: lmdb.Environment) -> None:
     """Give the file the size that its header claims.
 
-    LMDB does not write pages that were allocated and dropped within one transaction. When those are the last ones the file
-    ends early, which is harmless, but at the next start could not be told from a file that was cut.
+    LMDB does not write pages that were allocated and freed within one transaction. If those are the last pages, the file is
+    shorter than its header says. That is harmless, but at the next start it would look like a truncated file.
     """
     end = file_bytes(env)
     if data.stat().st_size < end:
@@ -75,16 +76,17 @@ def extend_to_last_page(data: Path, env: lmdb.Environment) -> None:
 
 
 def check_size(data: Path, env: lmdb.Environment, readonly: bool, verify: bool) -> None:
-    """Refuse a file that was cut: reading a mapped page that is not there would kill the process (SIGBUS).
+    """Raise StoreCorrupt if the file is truncated, because reading a missing mapped page would kill the process (SIGBUS).
 
-    It can also be short by a crash right after a commit (extend_to_last_page); page_walk.py knows which of the two it is.
+    A crash right after a commit can also leave an intact file short (see `extend_to_last_page`), so page_walk.py checks whether
+    a referenced page is missing. With `verify`, it checks the pages even if the size is right.
     """
-    short = data.stat().st_size < file_bytes(env)
-    if not short and not verify:
+    is_short = data.stat().st_size < file_bytes(env)
+    if not is_short and not verify:
         return
     with translated(data):
         check_pages(data)
-        if short and not readonly:
+        if is_short and not readonly:
             extend_to_last_page(data, env)
 
 

@@ -1,4 +1,4 @@
-"""How much of the node's disk long reads and copies of the state may take."""
+"""Limits the disk space that long reads and copies of the state may take."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ MARGIN_BYTES: Final = 128 << 20
 
 
 def fills_disk(path: Path, cost_bytes: int) -> bool:
-    """Whether a reader costs too much space: each may have half of what was free. Raises OSError."""
+    """Whether a reader has used more than half of the space that would be free without it. Raises OSError."""
     return cost_bytes > MARGIN_BYTES and cost_bytes > shutil.disk_usage(path).free
 
 
-def require_for_copy(path: Path, size: int, done: int) -> None:
-    """Raise StoreFull unless the rest of a copy fits; a small one is simply tried. Call it for each piece: of two copies that
-    do not both fit, the one with the larger rest then ends. Raises OSError."""
-    needed, free = size - done + MARGIN_BYTES, shutil.disk_usage(path).free
+def require_for_copy(path: Path, size: int, copied_bytes: int) -> None:
+    """Raise StoreFull unless the rest of a copy of `size` bytes fits on the disk. Small copies always pass. Raises OSError.
+
+    Call it for each piece. If two concurrent copies do not both fit, the one with more left to write then fails.
+    """
+    needed, free = size - copied_bytes + MARGIN_BYTES, shutil.disk_usage(path).free
     if size > MARGIN_BYTES and needed > free:
         raise StoreFull(
             f"{path}: a copy of the state needs {(needed >> 20) + 1} MiB, but {free >> 20} are free; add space, or wait "

@@ -1,6 +1,6 @@
 """Errors of the store, divided by what the caller can do about them.
 
-A caller's mistake (a key of 0 or 512 bytes, freezing twice) is a bug of ours and stops the process. It raises ValueError or
+A caller's mistake (a key of 0 or 512 bytes, freezing twice) is a bug, and stops the process. It raises ValueError or
 RuntimeError instead.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 
 class StoreError(Exception):
-    """Base class. Raised itself when the disk or the library fails in a way that cannot be repaired: stop the node."""
+    """The base class, also raised directly for an unrecoverable failure of the disk or of LMDB. The node must then stop."""
 
 
 class StoreFull(StoreError):
@@ -37,8 +37,8 @@ class StoreDenied(StoreError):
 
 
 class StoreMissing(StoreError):
-    """There is no store here, and none should be created."""
+    """The directory has no store, and the caller did not ask to create one."""
 
 
 class WouldBlock(StoreError):
-    """A read that must not wait needs a page that is not in memory, or may not be."""
+    """A nonblocking read needs a page that may not be in memory."""

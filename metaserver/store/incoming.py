@@ -32,17 +32,17 @@ _SYNC_BYTES: Final = 32 << 20
 
 
 class IncomingFile:
-    """Another state that is being received. Its methods raise StoreFull and other StoreErrors."""
+    """The data file of a state that is being received. Its methods raise StoreFull and other StoreErrors."""
 
-    def __init__(self, path: Path, new: StoreRecord, map_bytes: int) -> None:
+    def __init__(self, path: Path, store_record: StoreRecord, map_bytes: int) -> None:
         """Create the file, in place of any other at `path`. Raises StoreFull, StoreError."""
         self.path = path
-        self.index = new.index
-        self._record = new
+        self.index = store_record.index
+        self._record = store_record
         self._map_bytes = map_bytes
         self._txn: lmdb.Transaction[bytes] | None = None
         self._env: lmdb.Environment | None = None
-        self._keys = 1  # the record's
+        self._keys = 1  # the store's own record is the first key
         self._uncommitted = self._unsynced = 0
         self.finished = False
         #: Whether the file has its final name. After that, a file at `path` belongs to another object.
@@ -73,7 +73,9 @@ class IncomingFile:
         self._txn.put(record.KEY, record.pack(self._record))
 
     def add_copy(self, file: Iterable[bytes], changes: Iterable[list[Change]]) -> None:
-        """Take an LMDB file and apply changes to it. This replaces `add`. Raises ValueError for an empty file."""
+        """Write a copied LMDB file, and apply `changes` to it. Use this instead of `add`. Raises ValueError for an
+        empty file.
+        """
         self.discard()
         with translated(self.path):
             with open(os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
@@ -98,7 +100,7 @@ class IncomingFile:
             self._keys = txn.stat()["entries"]
 
     def get(self, key: bytes) -> bytes | None:
-        """A value that was received, before `finish`."""
+        """Return the received value of `key`, or None. Call this only before `finish`."""
         with translated(self.path):
             return self._open()[1].get(key)
 
@@ -138,7 +140,8 @@ class IncomingFile:
 
     def discard(self) -> None:
         """Remove everything received. Raises nothing; does nothing after `adopt`."""
-        env, txn, self._env, self._txn = self._env, self._txn, None, None
+        env, txn = self._env, self._txn
+        self._env = self._txn = None
         with suppress(lmdb.Error):
             if txn is not None:
                 txn.abort()

@@ -38,7 +38,8 @@ from keelfs.metaserver.store.view import View
 
 _T = TypeVar("_T")
 
-#: Limits for what reads add to the cache: keys, and bytes of a value. Inodes fit. Writes leave it with the hot layer.
+#: Limits on what reads add to the cache: the number of keys, and the size of a value, which is enough for an inode. Written
+#: values leave the cache when the hot layer is frozen.
 _READS_MAX: Final = 1024
 _READ_BYTES_MAX: Final = 128
 
@@ -59,14 +60,15 @@ class LayeredStore:
     """The core's WriteTxn on a node. `get` is the cache's own method, `put` and `delete` the hot layer's.
 
     `index_applied` is the last entry whose effects are in the map, and `digest` the chain digest at that index (chain.py).
-    `writes`: those since the last `mark_applied`, as chain.py lists them. Do not keep them.
+    `writes` has the writes since the last `mark_applied`, as chain.py lists them. Do not keep them.
     """
 
     def __init__(self, disk: LmdbStore) -> None:
         self._disk = disk
         self._resident = ResidentReads(disk, disk.data_path)
-        self._bottom: ReadTxn = disk  # one of these two
-        # Most operations ask for the same few keys, often missing ones: fence, trash, ... The hot layer writes through.
+        self._bottom: ReadTxn = disk  # `_disk`, or `_resident` during `without_blocking`
+        # Most operations read the same few keys, often missing ones such as the fence or the trash. The hot layer writes
+        # through to this cache.
         self._recent = _Cache()
         self._recent.__missing__ = self._read
         self._hot = Overlay(self._recent)
@@ -98,7 +100,7 @@ class LayeredStore:
 
     @property
     def dirty_bytes(self) -> int:
-        """The approximate memory that they use."""
+        """The approximate memory of the changes that may not be on disk yet."""
         return self._hot.memory_bytes + (self._frozen.memory_bytes if self._frozen is not None else 0)
 
     @property
@@ -139,7 +141,7 @@ class LayeredStore:
 
     @property
     def layers(self) -> list[Mapping[bytes, bytes | None]]:
-        """The changes in memory, the newest first. Another thread may look up single keys, and gets no consistent state."""
+        """The changes in memory, newest first. Another thread may look up single keys, but does not see a consistent state."""
         return [layer.changes for layer in (self._hot, self._frozen) if layer is not None]
 
     def disk_reader(self) -> DiskReader:
@@ -168,7 +170,7 @@ class LayeredStore:
         self.index_applied = index
 
     def take_back(self) -> list[bytes]:
-        """Undo the writes since the last `mark_applied`, and return them as chain.py lists them. Ends open scans."""
+        """Undo the writes since the last `mark_applied`, and return them as chain.py lists them. Invalidates open scans."""
         writes = self._hot.trace.copy()
         self._hot.take_back()
         return writes
@@ -176,12 +178,15 @@ class LayeredStore:
     def skip(self, index: int) -> None:
         """Advance past entries that wrote nothing and are not in the digest. Raises RuntimeError when something was written."""
         check_applied(self.index_applied, index)
-        self._require_whole()
+        self._require_between_entries()
         self.index_applied = index
 
     def view(self) -> View:
-        """The state at `index_applied`, for another thread. Close it. Raises RuntimeError in the middle of an entry."""
-        self._require_whole()
+        """Return a view of the state at `index_applied`, which another thread may read. The caller must close it.
+
+        Raises RuntimeError in the middle of an entry.
+        """
+        self._require_between_entries()
         hot, frozen = self._hot.changes, self._frozen
         changes = {**frozen.changes, **hot} if frozen is not None else dict(hot)
         return View(self._disk.reader(), changes, self.index_applied, self.digest)
@@ -195,7 +200,7 @@ class LayeredStore:
 
     def adopt(self, incoming: IncomingFile) -> None:
         """Replace this state with `incoming`, which must be finished. `index_applied` and `index_durable` become its index, and
-        views end. A crash at any moment leaves one state or the other. Bound methods stay valid, scans do not.
+        views are closed. A crash at any moment leaves one state or the other. Bound methods stay valid, scans do not.
 
         No checkpoint or entry may be in progress. After StoreError, `incoming.adopted` says whether the state was replaced.
         """
@@ -266,7 +271,7 @@ class LayeredStore:
             raise
 
     def stat(self) -> StoreStat:
-        """Figures about the data on disk."""
+        """Return statistics of the data on disk."""
         return self._disk.stat()
 
     def close(self) -> None:
@@ -277,7 +282,8 @@ class LayeredStore:
 
     def _read(self, key: bytes) -> bytes | None:
         """Read a value from the layers, and cache it."""
-        value, frozen, recent = self._hot.changes.get(key, ABSENT), self._frozen, self._recent
+        frozen, recent = self._frozen, self._recent
+        value = self._hot.changes.get(key, ABSENT)
         if value is ABSENT:
             value = frozen.changes[key] if frozen is not None and key in frozen.changes else self._bottom.get(key)
         if value is None or len(value) <= _READ_BYTES_MAX:
@@ -287,11 +293,11 @@ class LayeredStore:
         return value
 
     def _take_hot(self) -> Overlay:
-        self._require_whole()
+        self._require_between_entries()
         self._index_frozen = self.index_applied
         self._digest_frozen = self.digest
         return self._hot.detach()
 
-    def _require_whole(self) -> None:
+    def _require_between_entries(self) -> None:
         if self._hot.trace:
             raise RuntimeError(f"the entry after {self.index_applied} was applied in part")

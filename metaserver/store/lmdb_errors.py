@@ -48,8 +48,10 @@ def translate(e: lmdb.Error, path: Path) -> Exception:
 
 
 def _has_space(path: Path) -> bool:
-    """Whether the file system has free space, found by allocating some. LMDB reports an I/O error when the system wrote only a
-    part, as happens on the last bytes of a disk or quota."""
+    """Test whether the file system has free space, by allocating some.
+
+    LMDB reports a short write as an I/O error, and short writes happen on the last bytes of a disk or quota.
+    """
     probe = (path if path.is_dir() else path.parent) / "space.probe"
     try:
         fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -48,7 +48,7 @@ from keelfs.metaserver.store.state_copy import CopyPipe
 
 _log = get_logger(__name__)
 
-#: The first size of the map, which doubles when the file has half of it. A smaller map is a fixed limit.
+#: The initial size of the map, which doubles whenever the file reaches half of it. A smaller `map_bytes` is a fixed limit.
 MAP_BYTES: Final = 1 << 40
 
 _FIRST_KEY: Final = bytes([RESERVED_BYTE + 1])
@@ -76,7 +76,7 @@ class LmdbStore:
         self._map_bytes = map_bytes
         self._readers: set[DiskReader] = set()
         self._writing = False
-        self.spool: Spool | None = None  # gets what `write` writes
+        self.spool: Spool | None = None  # receives a copy of what `write` writes
         self._txn = env.begin()
         self._record = self._read_record()
 
@@ -94,9 +94,10 @@ class LmdbStore:
     ) -> LmdbStore:
         """Open the store in `directory`. With `create`, an empty one is created if there is none.
 
-        A read-only store takes no lock and can read one that a server has open; it sees checkpoints only. `verify` reads every
-        page first. `readahead` is for a process that reads most of the state. `has_log`: the caller replays a log, and
-        refuses a gap before it; so a checkpoint that the disk has lost is undone. Raises StoreError and its subclasses.
+        A read-only store takes no lock, and can read a store that a server has open; it sees checkpoints only. `verify` reads
+        every page first. `readahead` is for a process that reads most of the state. `has_log` means that the caller replays a
+        log and refuses a gap before it, so a checkpoint that the disk has lost can safely be rolled back. Raises StoreError and
+        its subclasses.
         """
         if create and not readonly:
             _make_directory(directory)
@@ -175,12 +176,15 @@ class LmdbStore:
         with translated(self._path):
             txn = self._env.begin()
             cursor = txn.cursor()
-            found = cursor.set_range(_FIRST_KEY)
-        return self._walk_and_abort(txn, cursor if found else None)
+            has_keys = cursor.set_range(_FIRST_KEY)
+        return self._walk_and_abort(txn, cursor if has_keys else None)
 
     def reader(self) -> DiskReader:
-        """All pairs as of the last commit, for another thread, unaffected by `renew`. Close it, because until then LMDB cannot
-        reuse the pages it sees. `close`, `grow` and `adopt` close it, and so does `write` when space runs short."""
+        """Open a reader of the last commit for another thread. `renew` does not affect it.
+
+        Close it, because until then LMDB cannot reuse the pages that it sees. `close`, `grow` and `adopt` close it, and so does
+        `write` when space runs short.
+        """
         with translated(self._path):
             reader = DiskReader(self._path, self._env, self._readers.discard)
         self._readers.add(reader)
@@ -198,7 +202,7 @@ class LmdbStore:
         finally:
             self._writing = False
 
-    def _write(self, changes: Mapping[bytes, bytes | None], new: StoreRecord) -> None:
+    def _write(self, changes: Mapping[bytes, bytes | None], store_record: StoreRecord) -> None:
         with translated(self._path):
             self._release_pages()
             txn = self._env.begin(write=True)
@@ -211,7 +215,7 @@ class LmdbStore:
                             spool.add(run, changes)
                         rest()
                     writer.finish()
-                txn.put(record.KEY, record.pack(new))
+                txn.put(record.KEY, record.pack(store_record))
                 txn.commit()
             except BaseException:
                 with suppress(lmdb.Error):  # a failed commit has ended the transaction already
@@ -220,28 +224,30 @@ class LmdbStore:
             data_file.extend_to_last_page(self._data, self._env)
 
     def _release_pages(self) -> None:
-        """End the readers that would let the file fill the disk."""
-        self._env.reader_check()  # LMDB keeps the transactions of killed processes for ever
+        """Close the readers that pin so many pages that the file would fill the disk."""
+        self._env.reader_check()  # otherwise LMDB keeps the transactions of killed processes forever
         for reader in list(self._readers):
-            grown = data_file.file_bytes(self._env) - reader.file_bytes
-            if disk_space.fills_disk(self._path, grown):
-                _log.warning("a long read of the state was ended, because the disk fills up; add space", grown_mib=grown >> 20)
+            grown_bytes = data_file.file_bytes(self._env) - reader.file_bytes
+            if disk_space.fills_disk(self._path, grown_bytes):
+                _log.warning(
+                    "a long read of the state was ended, because the disk fills up; add space", grown_mib=grown_bytes >> 20
+                )
                 reader.close()
 
     def grow_in_time(self) -> None:
-        """Enlarge the map long before it is full. Like `grow`."""
-        if (wanted := _map_for(self._map_bytes, data_file.file_bytes(self._env))) > self._map_bytes:
-            self.grow(wanted)
+        """Double the map once the file has reached half of it. The restrictions of `grow` apply."""
+        if (map_bytes := _map_for(self._map_bytes, data_file.file_bytes(self._env))) > self._map_bytes:
+            self.grow(map_bytes)
 
     def renew(self) -> None:
-        """Switch reads to the last checkpoint. Open scans end."""
+        """Switch reads to the last checkpoint. This invalidates open scans."""
         with translated(self._path):
             self._txn.abort()
             self._txn = self._env.begin()
             self._record = self._read_record()
 
     def renew_if_kept(self, *keys: bytes) -> None:
-        """Like `renew`, unless the last checkpoint lacks one of these keys. Then reads stay as they are."""
+        """Switch reads to the last checkpoint like `renew`, but only if that checkpoint has all these keys."""
         with translated(self._path):
             newer = self._env.begin()
             if all(newer.get(key) is not None for key in keys):
@@ -273,9 +279,9 @@ class LmdbStore:
                 lock.unlink(missing_ok=True)
                 data_file.sync(self._path)
             finally:
-                # Also after an error: writes through the old environment would go to a file without a name, and count as
+                # Close the old environment even after an error. Its writes would go to an unlinked file, and yet count as
                 # durable.
-                self._end_readers()
+                self._close_readers()
                 self._env.close()
             self._map_bytes = _map_for(self._map_bytes, self._data.stat().st_size)
             self._env = data_file.environment(self._data, self._map_bytes, readonly=False)
@@ -283,8 +289,10 @@ class LmdbStore:
             self._record = self._read_record()
 
     def grow(self, map_bytes: int) -> None:
-        """Change the maximum size of the file, down to what is used. Do not call this while `write` runs. Ends all readers."""
-        self._end_readers()
+        """Set the maximum size of the file, but not below what is used. Closes all readers. Do not call it while
+        `write` runs.
+        """
+        self._close_readers()
         self._map_bytes = map_bytes
         with translated(self._path):
             self._txn.abort()
@@ -307,7 +315,7 @@ class LmdbStore:
 
     def close(self) -> None:
         """Close the store. May be called again. Do not call this while `write` runs."""
-        self._end_readers()
+        self._close_readers()
         self._env.close()
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
@@ -315,10 +323,10 @@ class LmdbStore:
 
     def _walk(self, cursor: lmdb.Cursor[bytes], prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         try:
-            for item in cursor.iternext():
-                if not item[0].startswith(prefix):
+            for pair in cursor.iternext():
+                if not pair[0].startswith(prefix):
                     return
-                yield item
+                yield pair
         except lmdb.Error as e:
             raise translate(e, self._path) from e
 
@@ -333,7 +341,7 @@ class LmdbStore:
     def _read_record(self) -> StoreRecord:
         return record.parse(self._path, self._txn.get(record.KEY))
 
-    def _end_readers(self) -> None:
+    def _close_readers(self) -> None:
         for reader in list(self._readers):
             reader.close()
 
@@ -352,18 +360,20 @@ class DiskReader:
         self._closed = False
 
     def copy(self) -> Iterator[bytes]:
-        """A compacted data file, in pieces. LMDB writes it outside the interpreter lock. Raises StoreError; StoreFull if the
-        disk has no space for it."""
+        """Yield a compacted copy of the data file in pieces. LMDB writes it without holding the interpreter lock.
+
+        Raises StoreError, or StoreFull if the disk has no space for the copy.
+        """
         with self._lock, translated(self._path):
             self._require_open()
-            size, done = _used_bytes(self._txn), 0
-            disk_space.require_for_copy(self._path, size, done)
+            size, copied_bytes = _used_bytes(self._txn), 0
+            disk_space.require_for_copy(self._path, size, copied_bytes)
             self._pipe = CopyPipe()
         with closing(self._pipe.pieces(self._copy_to)) as pieces, translated(self._path):
             for piece in pieces:
-                disk_space.require_for_copy(self._path, size, done)
+                disk_space.require_for_copy(self._path, size, copied_bytes)
                 yield piece
-                done += len(piece)
+                copied_bytes += len(piece)
 
     def _copy_to(self, fd: int) -> None:
         with self._lock, translated(self._path):
@@ -371,7 +381,7 @@ class DiskReader:
             try:
                 self._env.copyfd(fd, compact=True, txn=self._txn)
             finally:
-                self._require_open()  # the better explanation of a broken pipe
+                self._require_open()  # if the reader was closed, report that instead of the broken pipe
 
     def get(self, key: bytes) -> bytes | None:
         """The value under `key`, or None. Raises StoreError."""
@@ -389,7 +399,7 @@ class DiskReader:
                 cursor = _first_of_scan(self._txn, prefix, after)
                 if cursor is None:
                     return []
-                return _taken(takewhile(lambda pair: pair[0].startswith(prefix), cursor.iternext()), count)
+                return _take_page(takewhile(lambda pair: pair[0].startswith(prefix), cursor.iternext()), count)
 
     def _require_open(self) -> None:
         if self._closed:
@@ -407,7 +417,7 @@ class DiskReader:
 
 
 def _undo_lost_checkpoint(data: Path) -> None:
-    with translated(data), suppress(StoreCorrupt):  # opening it says what is wrong
+    with translated(data), suppress(StoreCorrupt):  # opening the store reports any damage
         if data.exists() and undo_lost_commit(data):
             _log.warning("the disk has lost the last checkpoint, so the log restores it; check the disk", file=str(data))
 
@@ -425,22 +435,22 @@ def _used_bytes(txn: lmdb.Transaction[bytes]) -> int:
 
 def _first_of_scan(txn: lmdb.Transaction[bytes], prefix: bytes, after: bytes) -> lmdb.Cursor[bytes] | None:
     cursor = txn.cursor()
-    found = cursor.set_range(max(prefix, after))
-    if found and after >= prefix and cursor.key() == after:
-        found = cursor.next()
-    return cursor if found else None
+    is_positioned = cursor.set_range(max(prefix, after))
+    if is_positioned and after >= prefix and cursor.key() == after:
+        is_positioned = cursor.next()
+    return cursor if is_positioned else None
 
 
-def _taken(pairs: Iterator[Pair], count: int) -> list[Pair]:
+def _take_page(pairs: Iterator[Pair], count: int) -> list[Pair]:
     """The next `count` pairs, fewer where values are large."""
-    taken: list[Pair] = []
+    page: list[Pair] = []
     size = 0
     for pair in islice(pairs, count):
-        taken.append(pair)
+        page.append(pair)
         size += len(pair[1])
         if size >= _READ_BYTES:
             break
-    return taken
+    return page
 
 
 def _incoming(data: Path) -> Path:

@@ -1,7 +1,7 @@
 """Digests of key ranges at marked indexes, for comparing replicas.
 
-A marker names a range: a number of keys behind a given one. So no digest takes long or holds pages for long,
-however large the state is. A marker without a valid range means the whole state.
+A marker names a range: a number of keys after a given key. So no digest takes long or pins pages for long, however large the
+state is. A marker without a valid range means the whole state.
 
 A mark is a view taken between two entries. A worker thread computes the digests one after the other, and the results of the
 last MARKS_MAX marks are kept. At most WAITING_MAX views wait at once, because each holds memory and pages. When there are more
@@ -31,24 +31,24 @@ MARKS_MAX: Final = 16
 WAITING_MAX: Final = 3
 RANGE_KEYS: Final = 100_000
 
-_RANGE: Final = struct.Struct(">6s?I")  # the word, whether it is periodic, the number of keys; then the key
-_WORD: Final = b"range:"
+_RANGE: Final = struct.Struct(">6s?I")  # the magic, whether it is periodic, the number of keys; the start key follows
+_MAGIC: Final = b"range:"
 
 
 class KeyRange(NamedTuple):
     after: bytes
     is_periodic: bool = False  # the nodes report their digests to the leader
-    keys: int | None = None  # at most; `encode` chooses the number
+    keys: int | None = None  # the maximum number of keys; `encode` always writes RANGE_KEYS
 
 
-def encode(wanted: KeyRange) -> bytes:
-    """The payload of a marker."""
-    return _RANGE.pack(_WORD, wanted.is_periodic, RANGE_KEYS) + wanted.after
+def encode(key_range: KeyRange) -> bytes:
+    """Encode a range as the payload of a marker."""
+    return _RANGE.pack(_MAGIC, key_range.is_periodic, RANGE_KEYS) + key_range.after
 
 
 def decode(payload: bytes) -> KeyRange:
-    """The range that a marker names."""
-    if not payload.startswith(_WORD) or len(payload) < _RANGE.size:
+    """Decode the range in a marker's payload. An invalid payload means the whole state."""
+    if not payload.startswith(_MAGIC) or len(payload) < _RANGE.size:
         return KeyRange(b"")
     _, is_periodic, keys = _RANGE.unpack_from(payload)
     return KeyRange(payload[_RANGE.size :], is_periodic, keys)
@@ -72,7 +72,7 @@ class StateDigest:
 
 @dataclass(slots=True)
 class _Mark:
-    wanted: KeyRange = field(init=False)  # once it is reached
+    key_range: KeyRange = field(init=False)  # set when the mark's index is reached
     done: asyncio.Event = field(default_factory=asyncio.Event)
     digest: StateDigest | None = None
     reason: str = ""
@@ -91,14 +91,14 @@ class Marks:
         self._current: View | None = None
         self._computing = BackgroundTasks()
 
-    def add(self, view: View, wanted: KeyRange) -> None:
+    def add(self, view: View, key_range: KeyRange) -> None:
         """Compute the digest of a range of `view` when its turn comes, then close the view."""
         self.passed(view.index - 1)
         mark = self._marks.get(view.index)
         if mark is not None and (mark.done.is_set() or any(view.index == other.index for other in self._views())):
             view.close()
             return
-        self._reach(view.index).wanted = wanted
+        self._reach(view.index).key_range = key_range
         self._waiting.append(view)
         if len(self._waiting) > WAITING_MAX:
             self._give_up(self._waiting.popleft(), "too many were marked after it")
@@ -110,8 +110,10 @@ class Marks:
         self._reach(index).settle(None, reason)
 
     async def digest(self, index: int, index_applied: int) -> StateDigest:
-        """The digest at the mark `index`, once it is reached and computed. Raises LookupError if there is none, or none any
-        more."""
+        """Wait until the mark at `index` is reached and computed, and return its digest.
+
+        Raises LookupError if that index was not marked, or its digest has failed or was dropped.
+        """
         mark = self._marks.get(index)
         if mark is None:
             if index <= index_applied:
@@ -131,8 +133,8 @@ class Marks:
 
     def passed(self, index: int) -> None:
         """Fail the requests for unmarked indexes up to `index`, which can no longer be marked."""
-        for at in [at for at in self._expected if at <= index]:
-            self._expected.pop(at).settle(None, "it is no marker")
+        for expected_index in [expected_index for expected_index in self._expected if expected_index <= index]:
+            self._expected.pop(expected_index).settle(None, "it is no marker")
 
     async def close(self) -> None:
         """Cancel everything in progress."""
@@ -148,7 +150,7 @@ class Marks:
         while self._waiting:
             view = self._current = self._waiting.popleft()
             try:
-                digest = await asyncio.to_thread(digest_of, view, self._marks[view.index].wanted)
+                digest = await asyncio.to_thread(digest_of, view, self._marks[view.index].key_range)
             except StoreError as error:
                 self._give_up(view, str(error))
             except Exception as error:  # the requests fail; nothing else depends on it
@@ -178,15 +180,15 @@ class Marks:
         return mark
 
 
-def digest_of(view: View, wanted: KeyRange) -> StateDigest:
+def digest_of(view: View, key_range: KeyRange) -> StateDigest:
     """Digest a range of keys. Blocks."""
     last = b""
 
     def pairs() -> Iterator[Pair]:
         nonlocal last
-        for pair in view.pairs(wanted.after, wanted.keys):
+        for pair in view.pairs(key_range.after, key_range.keys):
             last = pair[0]
             yield pair
 
     state, keys = state_stream.digest_of(pairs())
-    return StateDigest(view.index, state, view.digest, keys, last if keys == wanted.keys else b"")
+    return StateDigest(view.index, state, view.digest, keys, last if keys == key_range.keys else b"")

@@ -1,17 +1,17 @@
-"""One layer of changes in memory, on top of whatever lies below it.
+"""One layer of changes in memory, on top of older layers or the disk.
 
-Owns: a dict from key to value, None meaning deleted, and an index that makes prefix scans cheap without making `put`
-dear. The new keys of an entry are appended to their *groups* when it ends, or before a scan. A group is all keys that share
-their first nine bytes: one prefix byte and one 8-byte id, which is how far the core's hot scans reach. Sorting is left to the
-first scan of the group, and costs little when only a few keys came since the last one. Groups are listed by their first byte
-for the scans that are shorter.
+The layer is a dict from key to value, where None means deleted. An index makes prefix scans cheap without making `put`
+expensive. It divides the keys into *groups* that share their first nine bytes: a prefix byte and an 8-byte ID, which is the
+prefix of the core's frequent scans. New keys are appended to their groups at the end of an entry, or before a scan. A group is
+sorted only when it is scanned, which is cheap if few keys were added since the last scan. For scans with a shorter prefix, the
+groups are listed by their first byte.
 
-It also keeps the writes of the entry that is being applied, in order, for the chain digest (chain.py), and what each of them
-has replaced, so that they can be taken back: `trace` and `replaced`, which `settle` empties after each entry.
+`trace` has the writes of the entry that is being applied, in order, for the chain digest (chain.py). `replaced` has the values
+that they overwrote, so that they can be undone. `settle` clears both after each entry.
 
-Keys are only marked deleted, and never leave the index, until the layer is dropped. A scan is positioned when it is called;
-writing to the layer while it is open is a caller's error (core/txn.py). Not thread-safe, except that any number of threads
-may read `changes` of a layer that nobody writes to any more.
+Deleted keys are only marked, and stay in the index until the layer is dropped. A scan is positioned when it is called, and the
+caller must not write to the layer while the scan is open (core/txn.py). The layer is not thread-safe, except that any number of
+threads may read `changes` once it is no longer written.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, check_key
 #: Bytes that name a group: the prefix byte and an 8-byte id.
 GROUP_BYTES: Final = 9
 
-#: What a key costs in memory beyond its value's bytes (itself, two objects' heads, its places in the index). Measured with
-#: tracemalloc at 20,000 keys: 207 for keys that are alone in their group, 123 for keys of one group.
+#: The memory of a key in addition to its value's bytes: the key itself, two object headers, and its index entries. Measured
+#: with tracemalloc at 20,000 keys: 207 if each key has its own group, and 123 if all share one.
 KEY_OVERHEAD_BYTES: Final = 200
 
 #: Up to this many new keys are inserted one by one into a sorted group; for more, the group is sorted again.
@@ -38,10 +38,10 @@ _INSERT_LIMIT: Final = 32
 Change = tuple[bytes, bytes | None]
 
 
-#: What a lookup gives for a key that a layer has no change of. Compared by identity.
+#: The result of a lookup if the layer has no change for the key. Compare it by identity.
 ABSENT: Final = b"absent"
 
-#: Every valid key is greater: a key is not empty, and those that start with a zero byte belong to the store.
+#: The smallest valid key. Keys are not empty, and those that start with a zero byte belong to the store.
 _KEYS_FROM: Final = bytes([RESERVED_BYTE + 1])
 
 
@@ -61,16 +61,17 @@ class Overlay:
     )
 
     def __init__(self, cache: dict[bytes, bytes | None] | None = None) -> None:
-        """`cache`: values that a reader has found in this layer or below it. Writes keep it current."""
+        """Create an empty layer. `cache` is a reader's cache of values from this layer or below, which writes keep current."""
         self._cache = {} if cache is None else cache
-        #: The layer itself: what get() of the layers reads.
+        #: The contents of the layer, which LayeredStore.get reads.
         self.changes: dict[bytes, bytes | None] = {}
         self.memory_bytes = 0  # approximately
-        self.trace: list[bytes] = []  # the writes since it was last emptied, as chain.fold wants them
-        self.replaced: list[bytes | None] = []  # what this layer had under the key of each of them; ABSENT = nothing
+        self.trace: list[bytes] = []  # the writes since `settle`, in the form that chain.fold takes
+        self.replaced: list[bytes | None] = []  # for each write, the key's previous value in this layer, or ABSENT
         self._new: list[bytes] = []  # keys that are not in the index yet
         self._taken_back: set[bytes] = set()  # keys that are in the index, and may not be in `changes`
-        self._groups: dict[bytes, list[bytes] | bytes] = {}  # most have one key, stored without a list: many lists cost time
+        # A single key, the usual case, is stored without a list for speed.
+        self._groups: dict[bytes, list[bytes] | bytes] = {}
         self._heads: dict[int, list[bytes]] = {}  # first byte -> the groups' names
         self._sorted: dict[bytes, int] = {}  # group -> how many of its keys, from the front, are in order
         self._sorted_heads: dict[int, int] = {}
@@ -116,10 +117,10 @@ class Overlay:
         self._index()
         self._cache.clear()
         changes, trace = self.changes, self.trace
-        for at in reversed(range(len(self.replaced))):
-            first, second = trace[2 * at : 2 * at + 2]
+        for i in reversed(range(len(self.replaced))):
+            first, second = trace[2 * i : 2 * i + 2]
             key = second if first == DELETED else first
-            old = self.replaced[at]
+            old = self.replaced[i]
             self.memory_bytes -= len(changes.pop(key) or b"")
             if old is ABSENT:
                 self._taken_back.add(key)
@@ -153,9 +154,9 @@ class Overlay:
         self._cache.clear()
         self.trace.clear()
         for name in set(Overlay.__slots__) - {"_cache", "trace"}:
-            mine = getattr(self, name)
+            value = getattr(self, name)
             setattr(self, name, getattr(other, name))
-            setattr(other, name, mine)
+            setattr(other, name, value)
         return other
 
     def absorb(self, newer: Overlay) -> None:
@@ -165,7 +166,7 @@ class Overlay:
                 self.delete(key)
             else:
                 self.put(key, value)
-        self.settle()  # these were digested when they were made
+        self.settle()  # the digest already includes these writes
 
     def dissolve(self) -> None:
         """Free the layer's memory in steps with pauses."""
@@ -189,14 +190,16 @@ class Overlay:
         self._new.clear()
 
     def _group_range(self, head: bytes, prefix: bytes, after: bytes) -> Iterator[bytes]:
-        """The keys of one group that a scan of `prefix` after `after` wants; read as they are asked for, not copied,
-        because the group of a large directory has many more than the page that is wanted."""
+        """Iterate over the keys of one group that start with `prefix` and are greater than `after`.
+
+        The keys are not copied, because the group of a large directory has many more than one page of a listing needs.
+        """
         group = self._groups[head]
         if isinstance(group, bytes):
             return iter((group,) if group.startswith(prefix) and group > after else ())
-        in_order = self._sorted.get(head, 0)
-        if in_order != len(group):
-            _restore_order(group, in_order)
+        sorted_count = self._sorted.get(head, 0)
+        if sorted_count != len(group):
+            _restore_order(group, sorted_count)
             self._sorted[head] = len(group)
         start = bisect_right(group, after) if after >= prefix else bisect_left(group, prefix)
         stop = len(group) if len(prefix) <= GROUP_BYTES else _end_of(group, prefix, start)
@@ -207,27 +210,27 @@ class Overlay:
         heads = self._heads.get(first)
         if heads is None:
             return []
-        in_order = self._sorted_heads.get(first, 0)
-        if in_order != len(heads):
-            _restore_order(heads, in_order)
+        sorted_count = self._sorted_heads.get(first, 0)
+        if sorted_count != len(heads):
+            _restore_order(heads, sorted_count)
             self._sorted_heads[first] = len(heads)
         start = bisect_left(heads, max(prefix, after[:GROUP_BYTES]))
         return heads[start : _end_of(heads, prefix, start)]
 
 
-def _restore_order(keys: list[bytes], in_order: int) -> None:
-    """Sort `keys`, of which the first `in_order` are sorted already."""
-    fresh = sorted(keys[in_order:])
-    if in_order == 0 or keys[in_order - 1] < fresh[0]:
-        keys[in_order:] = fresh
-    elif len(fresh) <= _INSERT_LIMIT:
-        del keys[in_order:]
-        for key in fresh:
+def _restore_order(keys: list[bytes], sorted_count: int) -> None:
+    """Sort `keys`, of which the first `sorted_count` are sorted already."""
+    new_keys = sorted(keys[sorted_count:])
+    if sorted_count == 0 or keys[sorted_count - 1] < new_keys[0]:
+        keys[sorted_count:] = new_keys
+    elif len(new_keys) <= _INSERT_LIMIT:
+        del keys[sorted_count:]
+        for key in new_keys:
             insort(keys, key)
     else:
         keys.sort()
 
 
 def _end_of(keys: list[bytes], prefix: bytes, start: int) -> int:
-    """The position behind the last key that starts with `prefix`; those that do are contiguous from `start` on."""
+    """Return the index after the last key that starts with `prefix`. Such keys must be contiguous from `start` on."""
     return bisect_left(keys, True, lo=start, key=lambda key: not key.startswith(prefix))

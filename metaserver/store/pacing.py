@@ -1,10 +1,9 @@
-"""How the writing thread shares the interpreter with the event loop.
+"""Keeps worker threads from holding the interpreter lock long enough to delay the event loop.
 
-Python hands the interpreter lock over when its holder blocks, or, when asked, after the switch interval (5 ms). A loop that
-wakes up while another thread computes therefore waits for milliseconds. So whatever the writing thread does to thousands of
-keys, it does in stretches of about 100 us at most and *rests* in between. A rest is a real sleep: a thread that only lets go
-of the lock has it again before the loop's thread is awake. Long single C calls hold the lock too; `sorted_runs` is sorting
-without one.
+A thread releases the lock when it blocks, or on request after the switch interval (5 ms). An event loop that wakes up while
+another thread computes therefore waits for milliseconds. So the writing thread processes keys in stretches of at most about 100
+us, and calls `rest` in between. That must be a real sleep: a thread that only releases the lock reacquires it before the loop's
+thread is awake. A long C call holds the lock too, so `sorted_runs` sorts without one.
 """
 
 from __future__ import annotations
@@ -15,11 +14,12 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Any, Final
 
-#: Keys that are handled between two rests where each costs about half a microsecond.
+#: The number of keys between two calls of `rest`, for work that takes about half a microsecond per key.
 STRETCH_KEYS: Final = 256
 
-#: Keys per run that goes to LMDB. Its binding drops the lock and takes it back for every key, and a waiter
-#: seldom wins it in between: the loop can wait for a whole run. Very large layers get longer runs, not more than so many.
+#: The number of keys that go to LMDB in one call. The binding releases and reacquires the lock for every key, but a waiting
+#: thread seldom gets it in between, so the loop may wait for a whole run. Very large layers get longer runs, to keep their
+#: number near _RUNS_MAX.
 RUN_KEYS: Final = 64
 _RUNS_MAX: Final = 1024
 
@@ -27,20 +27,20 @@ _REST_S: Final = 50e-6
 
 
 def rest() -> None:
-    """Let the event loop's thread run, if it wants to."""
+    """Sleep briefly, so that the event loop's thread can take the interpreter lock."""
     time.sleep(_REST_S)
 
 
-def dissolve(large: dict[bytes, Any]) -> None:
+def dissolve(mapping: dict[bytes, Any]) -> None:
     """Empty a dict in stretches. Freeing it at once would stop every thread for milliseconds."""
-    while large:
-        for _ in range(min(len(large), STRETCH_KEYS)):
-            large.popitem()
+    while mapping:
+        for _ in range(min(len(mapping), STRETCH_KEYS)):
+            mapping.popitem()
         rest()
 
 
 def sorted_runs(keys: Collection[bytes]) -> Iterator[list[bytes]]:
-    """All `keys` in order, in lists of RUN_KEYS or a few less or, of very many keys, more.
+    """Yield all `keys` in order, in lists of at most RUN_KEYS. The lists are longer if there are very many keys.
 
     A sample sort: every `run_keys`-th key is a splitter, the keys are dealt into the buckets between the splitters, and each
     bucket is sorted when its turn comes.

@@ -1,16 +1,17 @@
-"""Reading an LMDB file's pages without mapping it, for three questions that LMDB does not answer.
+"""Parses the pages of an LMDB file without mapping it, to answer three questions that LMDB does not.
 
-*Is every page there that is referred to?* LMDB trusts its file: reading a mapped page that was cut off kills the process
-(SIGBUS), and a page of zeros leads it anywhere. Its header says how many pages there are, but the file may rightly be shorter:
-pages that one transaction allocates and drops are never written, and they can be the last ones. So the only honest test is to
-follow the references (`check_pages`), in both trees, the data and the list of free pages: about a second per million keys.
-It is done when a file is short, and on demand.
+*Does every referenced page exist?* LMDB trusts its file: reading a mapped page beyond a truncation kills the process (SIGBUS),
+and a page of zeros causes undefined behavior. The header has the number of pages, but an intact file may be shorter, because
+pages that one transaction allocates and frees are never written. So the only reliable test is to follow the references in both
+trees, the data and the free list (`check_pages`). That takes about a second per million keys, and runs when a file is short, or
+on demand.
 
-*Which keys share a page?* (`PageFile.leaf_around`), asked by dense_writer.py about the last committed state.
+*Which keys share a page?* dense_writer.py asks this about the last commit (`PageFile.leaf_around`).
 
-*Which pages does a read touch?* (`PageFile.span_around`), asked by residency.py.
+*Which pages does a read touch?* residency.py asks this (`PageFile.span_around`).
 
-Knows the page format of LMDB 0.9 on 64-bit little-endian machines (data version 1), and nothing of what is in the pages.
+This module depends on the page format of LMDB 0.9 on 64-bit little-endian machines (data version 1). It does not interpret keys
+or values.
 """
 
 from __future__ import annotations
@@ -53,15 +54,17 @@ class _Meta(NamedTuple):
 
 
 class Leaf(NamedTuple):
-    """The keys of one page in order, and what each takes of the page."""
+    """The keys of one leaf page in order, and the bytes that each key's node occupies in it."""
 
     keys: list[bytes]
     node_bytes: list[int]
 
 
 class PageSpan(NamedTuple):
-    """One page has the keys from `low` to before `high` (None: no end), and `last` is its greatest. `large`: the values that
-    lie on pages of their own, as the first page and their count."""
+    """The key range of one leaf page: from `low` up to but excluding `high`, which is None for the last page.
+
+    `last` is its greatest key. `large` maps each key whose value is on overflow pages to (first page, number of pages).
+    """
 
     low: bytes
     high: bytes | None
@@ -70,30 +73,31 @@ class PageSpan(NamedTuple):
 
 
 def check_pages(path: Path) -> None:
-    """Raise StoreCorrupt when a page that is referred to is missing or is not what the reference says."""
+    """Raise StoreCorrupt if a referenced page is missing or has an invalid header."""
     with PageFile(path) as file:
         file.check_commit(file.meta)
 
 
 def undo_lost_commit(path: Path) -> bool:
-    """Go back to the commit before, if the last one lacks pages, and the file has not grown by it. Returns whether it did.
+    """Roll back the last commit if it refers to appended pages that the file never got. Returns whether it was rolled back.
 
     When ext4 fails, fdatasync may report success for appended pages whose journal transaction was aborted. LMDB then overwrites
-    its header, which needs no journal. A commit changes no page of the one before. Raises StoreCorrupt, OSError.
+    its header, which needs no journal. The rollback is safe, because a commit never overwrites a page of the previous commit.
+    Raises StoreCorrupt, OSError.
     """
     with PageFile(path) as file:
-        at = file.meta.txn % 2 * file.page_bytes  # the two headers take turns
-        before_at = file.page_bytes - at
-        before = _read_meta(file.fileno(), path, before_at)
-        if not file.size // file.page_bytes - 1 <= before.last_page < file.meta.last_page:
+        offset = file.meta.txn % 2 * file.page_bytes  # commits alternate between the two headers
+        previous_offset = file.page_bytes - offset
+        previous = _read_meta(file.fileno(), path, previous_offset)
+        if not file.size // file.page_bytes - 1 <= previous.last_page < file.meta.last_page:
             return False
         with suppress(StoreCorrupt):
             file.check_commit(file.meta)
             return False
-        file.check_commit(before)
+        file.check_commit(previous)
     with path.open("r+b", buffering=0) as out:  # the header keeps its transaction's number
-        trees = os.pread(out.fileno(), 2 * _TREE.size + _PAGE_NUMBER.size, before_at + _META_TREES_AT)
-        os.pwrite(out.fileno(), trees, at + _META_TREES_AT)
+        trees = os.pread(out.fileno(), 2 * _TREE.size + _PAGE_NUMBER.size, previous_offset + _META_TREES_AT)
+        os.pwrite(out.fileno(), trees, offset + _META_TREES_AT)
         os.fdatasync(out.fileno())
     return True
 
@@ -104,8 +108,8 @@ def _newest_meta(fd: int, path: Path) -> _Meta:
     return max(first, second)
 
 
-def _read_meta(fd: int, path: Path, at: int) -> _Meta:
-    head = os.pread(fd, _META_LAST_AT + 2 * _PAGE_NUMBER.size, at)
+def _read_meta(fd: int, path: Path, offset: int) -> _Meta:
+    head = os.pread(fd, _META_LAST_AT + 2 * _PAGE_NUMBER.size, offset)
     if len(head) < _META_LAST_AT + 2 * _PAGE_NUMBER.size:
         raise StoreCorrupt(f"{path} is truncated: it has no header")
     magic, version, _, _ = _META.unpack_from(head, _HEADER.size)
@@ -134,7 +138,8 @@ class PageFile:
         self._page_bytes = self.meta.page_bytes
         self.size: Final = os.fstat(self._fd).st_size
         self._pages = self.size // self._page_bytes
-        self._branches: dict[int, tuple[bytes, int, tuple[int, ...]]] = {}  # those that `span_around` has read
+        # Cache of the branch pages that `span_around` has read.
+        self._branches: dict[int, tuple[bytes, int, tuple[int, ...]]] = {}
 
     def __enter__(self) -> PageFile:
         return self
@@ -153,14 +158,14 @@ class PageFile:
         return self._page_bytes
 
     def leaf_around(self, key: bytes) -> Leaf:
-        """The page that `key` is on, or would be on."""
+        """Return the leaf page that has `key`, or into which it would be inserted."""
         number, depth = self.meta.roots[1], 0
         if number == _NO_PAGE:
             return Leaf([], [])
         while True:
             page, flags, offsets = self._read(number, depth)
             if not flags & _BRANCH:
-                return Leaf([_key_at(page, at) for at in offsets], [_node_bytes(page, at) for at in offsets])
+                return Leaf([_key_at(page, offset) for offset in offsets], [_node_bytes(page, offset) for offset in offsets])
             # The first child has no key: it takes everything below the second's.
             child = bisect_right(offsets, key, lo=1, key=partial(_key_at, page)) - 1
             number, depth = _child_at(page, offsets[child]), depth + 1
@@ -169,16 +174,20 @@ class PageFile:
         """The key range of the page that `key` is on, or would be on. `before_read` gets each page number, and may raise."""
         number, low, high = self.meta.roots[1], b"", None
         for depth in range(_DEPTH_MAX):
-            if (read := self._branches.get(number)) is None:
+            if (parsed := self._branches.get(number)) is None:
                 before_read(number)
-                read = self._read(number, depth)
-            page, flags, offsets = read
+                parsed = self._read(number, depth)
+            page, flags, offsets = parsed
             if not offsets:
                 break
             if not flags & _BRANCH:
-                large = {_key_at(page, at): self._large(page, at) for at in offsets if page[at + 4] & _BIG_VALUE}
+                large = {
+                    _key_at(page, offset): self._overflow_range(page, offset)
+                    for offset in offsets
+                    if page[offset + 4] & _BIG_VALUE
+                }
                 return PageSpan(low, high, _key_at(page, offsets[-1]), large)
-            self._branches[number] = read
+            self._branches[number] = parsed
             child = bisect_right(offsets, key, lo=1, key=partial(_key_at, page)) - 1
             low = _key_at(page, offsets[child]) if child else low
             high = _key_at(page, offsets[child + 1]) if child + 1 < len(offsets) else high
@@ -191,56 +200,57 @@ class PageFile:
                 self.check_tree(root)
 
     def check_tree(self, number: int, depth: int = 0) -> None:
-        """The page `number` and everything below it."""
+        """Check page `number` and all pages below it. Raises StoreCorrupt."""
         page, flags, offsets = self._read(number, depth)
         if flags & _BRANCH:
-            for at in offsets:
-                self.check_tree(_child_at(page, at), depth + 1)
+            for offset in offsets:
+                self.check_tree(_child_at(page, offset), depth + 1)
             return
-        for at in offsets:
-            if page[at + 4] & _BIG_VALUE:
-                self._overflow(*self._large(page, at))
+        for offset in offsets:
+            if page[offset + 4] & _BIG_VALUE:
+                self._check_overflow(*self._overflow_range(page, offset))
 
     def _read(self, number: int, depth: int) -> tuple[bytes, int, tuple[int, ...]]:
-        """The page, its flags, and where its nodes start."""
+        """Read and validate a page. Returns its bytes, its flags, and the offsets of its nodes."""
         if number >= self._pages:
             raise StoreCorrupt(f"{self._path} is truncated: page {number} is needed, but there are {self._pages}")
         page = os.pread(self._fd, self._page_bytes, number * self._page_bytes)
-        own, _, flags, lower, upper = _HEADER.unpack_from(page)
+        stored_number, _, flags, lower, upper = _HEADER.unpack_from(page)
         kind = flags & (_BRANCH | _LEAF | _OVERFLOW)
-        if own != number or kind not in (_BRANCH, _LEAF) or not _HEADER.size <= lower <= upper <= self._page_bytes:
+        if stored_number != number or kind not in (_BRANCH, _LEAF) or not _HEADER.size <= lower <= upper <= self._page_bytes:
             raise StoreCorrupt(f"{self._path}: page {number} is damaged")
         offsets = struct.unpack_from(f"<{(lower - _HEADER.size) // 2}H", page, _HEADER.size)
         if depth > _DEPTH_MAX or (offsets and not upper <= min(offsets) <= max(offsets) <= self._page_bytes - _NODE.size):
             raise StoreCorrupt(f"{self._path}: page {number} is damaged")
         return page, flags, offsets
 
-    def _large(self, page: bytes, at: int) -> tuple[int, int]:
-        """The first page of a node's large value, and how many it has."""
-        low, high, _, key_bytes = _NODE.unpack_from(page, at)
-        first = int.from_bytes(page[(start := at + _NODE.size + key_bytes) : start + _PAGE_NUMBER.size], "little")
+    def _overflow_range(self, page: bytes, offset: int) -> tuple[int, int]:
+        """Return the first overflow page of a node's value, and the number of its pages."""
+        low, high, _, key_bytes = _NODE.unpack_from(page, offset)
+        start = offset + _NODE.size + key_bytes
+        first = int.from_bytes(page[start : start + _PAGE_NUMBER.size], "little")
         return first, (_HEADER.size + (low | high << 16) - 1) // self._page_bytes + 1
 
-    def _overflow(self, first: int, pages: int) -> None:
+    def _check_overflow(self, first: int, pages: int) -> None:
         if first + pages > self._pages:
             raise StoreCorrupt(f"{self._path} is truncated: page {first + pages - 1} is needed, but there are {self._pages}")
-        own, _, flags, _, _ = _HEADER.unpack(os.pread(self._fd, _HEADER.size, first * self._page_bytes))
-        if own != first or not flags & _OVERFLOW:
+        stored_number, _, flags, _, _ = _HEADER.unpack(os.pread(self._fd, _HEADER.size, first * self._page_bytes))
+        if stored_number != first or not flags & _OVERFLOW:
             raise StoreCorrupt(f"{self._path}: page {first} is damaged")
 
 
-def _child_at(page: bytes, at: int) -> int:
-    low, high, top, _ = _NODE.unpack_from(page, at)
+def _child_at(page: bytes, offset: int) -> int:
+    low, high, top, _ = _NODE.unpack_from(page, offset)
     return int(low | high << 16 | top << 32)
 
 
-def _key_at(page: bytes, at: int) -> bytes:
-    (key_bytes,) = _KEY_BYTES.unpack_from(page, at + 6)
-    return page[at + _NODE.size : at + _NODE.size + key_bytes]
+def _key_at(page: bytes, offset: int) -> bytes:
+    (key_bytes,) = _KEY_BYTES.unpack_from(page, offset + 6)
+    return page[offset + _NODE.size : offset + _NODE.size + key_bytes]
 
 
-def _node_bytes(page: bytes, at: int) -> int:
-    """What a leaf's node takes, with its place in the list of offsets."""
-    low, high, flags, key_bytes = _NODE.unpack_from(page, at)
+def _node_bytes(page: bytes, offset: int) -> int:
+    """Return the bytes that a leaf node occupies, including its entry in the list of offsets."""
+    low, high, flags, key_bytes = _NODE.unpack_from(page, offset)
     value_bytes = _PAGE_NUMBER.size if flags & _BIG_VALUE else low | high << 16
     return _NODE.size + 2 + int(key_bytes + value_bytes + 1 & ~1)

@@ -1,11 +1,11 @@
 """Keeps page faults of the state off the event loop, where each would stop every client.
 
-    is_on      whether a read has waited for the disk lately. If not, callers do nothing, so a state that fits costs nothing
+    is_on      whether a read has waited for the disk recently. If not, callers skip prefetching, and pay nothing for it
     attempt    runs work on the loop, and abandons it at the first page that is not in memory
     prefetch   repeats its reads in threads. py-lmdb releases the interpreter lock in each call, so their faults overlap
 
-The caller then does its work on the loop as always, without a second attempt. What a thread has read is dropped. So a prefetch
-decides when something is read, and never what.
+The caller then does its work on the loop as usual, without a second attempt. The results of the threads are discarded, so a
+prefetch affects only when a read happens, and never its result.
 """
 
 from __future__ import annotations
@@ -31,34 +31,37 @@ from keelfs.metaserver.store.pairs import Pair
 from keelfs.metaserver.store.view import View
 
 _T = TypeVar("_T")
-#: Reads the state, and does nothing else.
+#: A function that reads the state and has no side effects.
 Read = Callable[[ReadTxn], object]
 
 #: The owner whose reads go first, because every change waits for them.
 LOG: Final = "log"
 THREADS: Final = 16
-#: Each page fault extends `is_on` by so much, up to ON_S from now. Attempts are slow, so a stray fault must not cost a minute.
+#: Each page fault keeps `is_on` true for this much longer, up to ON_S from now. Attempts are slow, so a stray fault must not
+#: enable them for a whole minute.
 ON_PER_FAULT_S: Final = 0.2
 ON_S: Final = 60.0
 _SAMPLE_S: Final = 0.001
-#: Of one Read in a thread. It does not see the state of one index, so the rules that end its loops may not hold.
+#: The most keys that one Read may visit in a thread. It sees an inconsistent state, in which its loops might never end.
 _KEYS_MAX: Final = 1 << 17
 
 
 def _faults() -> int:
-    """How often this thread has waited for a page."""
+    """Return the number of major page faults of this thread."""
     return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
 
 
 @dataclass(slots=True)
 class _Batch:
-    left: int
+    remaining: int
     done: asyncio.Future[None]
 
 
-class _Rough:
-    """A ReadTxn for a thread: the disk and the layers above it, which the loop goes on changing. A scan lacks the keys that
-    are only in the layers."""
+class _InconsistentTxn:
+    """A ReadTxn for a prefetch thread. It reads the disk and the layers in memory while the event loop changes them.
+
+    A scan omits the keys that exist only in memory.
+    """
 
     def __init__(self, store: LayeredStore) -> None:
         self.disk: Final = View(store.disk_reader(), {}, 0, b"")
@@ -74,7 +77,8 @@ class _Rough:
         self._count()
         for key, on_disk in self.disk.scan(prefix, after):
             self._count()
-            if (value := self._in_memory(key)) is not None:  # a removed entry would lead to no inode, and end the read
+            # A deleted entry would name a missing inode, and abort the read.
+            if (value := self._in_memory(key)) is not None:
                 yield key, on_disk if value is ABSENT else value
 
     def _in_memory(self, key: bytes) -> bytes | None:
@@ -95,7 +99,7 @@ class _Rough:
 def _run(read: Read, txn: ReadTxn) -> int:
     """Run a read in a thread, and return its page faults."""
     before = _faults()
-    with contextlib.suppress(Exception):  # if it has a real cause, the loop meets it too
+    with contextlib.suppress(Exception):  # a real error occurs again when the loop repeats the read
         read(txn)
     return _faults() - before
 
@@ -105,19 +109,19 @@ class Prefetcher:
 
     def __init__(self, store: LayeredStore) -> None:
         self._store = store
-        self._loop_faults = self._thread_faults = 0  # the former as of the last sample
+        self._loop_faults = self._thread_faults = 0  # `_loop_faults` is as of the last sample
         self._sample_s = math.inf
         self._off_s = -math.inf
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="prefetch")
-        self._running: set[_Rough] = set()
-        # By owner and its part, the next ones first.
+        self._running: set[_InconsistentTxn] = set()
+        # The queued reads by owner and then by part, in round-robin order.
         self._waiting: OrderedDict[Hashable, OrderedDict[Hashable, deque[tuple[Read, _Batch]]]] = OrderedDict()
 
     def start(self) -> None:
         self._loop_faults, self._sample_s = _faults(), -math.inf
 
     def close(self) -> None:
-        """Call this before closing the store. Prefetches that have not ended may never end."""
+        """Stop the threads. Call this before closing the store. The futures of unfinished prefetches may never complete."""
         self._sample_s, self._off_s = math.inf, -math.inf
         self._waiting.clear()
         for txn in self._running:
@@ -137,7 +141,7 @@ class Prefetcher:
         self._off_s = min(max(self._off_s, now_s) + faults * ON_PER_FAULT_S, now_s + ON_S)
 
     def faults(self) -> dict[str, int]:
-        """Page faults so far, by the thread that has waited. Those of the loop include the program's own pages."""
+        """Return the page faults of the event loop and of the prefetch threads. The loop's include those outside the state."""
         return {"loop": _faults(), "prefetch": self._thread_faults}
 
     def attempt(self, work: Callable[[], _T]) -> _T:
@@ -145,8 +149,8 @@ class Prefetcher:
         return self._store.without_blocking(work)
 
     def would_block(self, read: Callable[[], object]) -> bool:
-        """Attempt a read of the store, and drop its result or its error."""
-        with contextlib.suppress(Exception):  # its input is not checked yet
+        """Return whether `read` would have to wait for the disk. Its result and any error are discarded."""
+        with contextlib.suppress(Exception):  # the request has not been validated yet
             try:
                 self.attempt(read)
             except WouldBlock:
@@ -154,8 +158,10 @@ class Prefetcher:
         return False
 
     def prefetch(self, owner: Hashable, reads: Sequence[Read], part: Hashable = None) -> asyncio.Future[None]:
-        """Run at least one read in threads. The future never fails. Owners take turns, and so do the parts of each. An owner
-        must bound what it has waiting."""
+        """Run `reads`, which must not be empty, in threads. Returns a future that completes after the last, and never fails.
+
+        Owners take turns, and so do the parts of each owner. The queue is unbounded, so each owner must limit its own reads.
+        """
         batch = _Batch(len(reads), asyncio.get_running_loop().create_future())
         self._waiting.setdefault(owner, OrderedDict()).setdefault(part, deque()).extend([(read, batch) for read in reads])
         self._dispatch()
@@ -173,7 +179,7 @@ class Prefetcher:
             if not waiting[owner]:
                 del waiting[owner]
             try:
-                txn = _Rough(self._store)
+                txn = _InconsistentTxn(self._store)
                 running = asyncio.get_running_loop().run_in_executor(self._threads, _run, read, txn)
             except StoreError:  # LMDB has no room for another reader
                 _count_down(batch)
@@ -181,7 +187,7 @@ class Prefetcher:
                 self._running.add(txn)
                 running.add_done_callback(partial(self._finished, txn, batch))
 
-    def _finished(self, txn: _Rough, batch: _Batch, running: asyncio.Future[int]) -> None:
+    def _finished(self, txn: _InconsistentTxn, batch: _Batch, running: asyncio.Future[int]) -> None:
         self._running.remove(txn)
         txn.disk.close()
         if (faults := running.result()) and self._sample_s < math.inf:
@@ -192,6 +198,6 @@ class Prefetcher:
 
 
 def _count_down(batch: _Batch) -> None:
-    batch.left -= 1
-    if not batch.left and not batch.done.done():
+    batch.remaining -= 1
+    if not batch.remaining and not batch.done.done():
         batch.done.set_result(None)

@@ -1,4 +1,4 @@
-"""The store's own record, under a key that no state has: how far the state has come, in the same transaction as the state.
+"""The store's own record: the applied index and its digest, written under a reserved key in each checkpoint's transaction.
 
 magic 4, format u32, applied index u64, chain digest 16       all numbers big-endian
 """
@@ -30,7 +30,7 @@ def pack(record: StoreRecord) -> bytes:
 
 
 def parse(path: Path, value: bytes | None) -> StoreRecord:
-    """Decode the store's format record. Raises StoreCorrupt, StoreVersion; `path` is for their texts."""
+    """Decode the store's format record. Raises StoreCorrupt, StoreVersion; `path` is for the error messages."""
     if value is None or len(value) < _FIXED.size or value[:4] != _MAGIC:
         raise StoreCorrupt(f"{path} is an LMDB file, but not a KeelFS metadata store: it lacks the format record")
     _, version, index = _FIXED.unpack_from(value)

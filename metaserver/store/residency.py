@@ -23,7 +23,7 @@ from keelfs.metaserver.store.pairs import Pair
 #: A page that was in memory counts as such for this long. Finding a page takes some 25 µs, and finding it again 1 µs.
 KNOWN_S: Final = 1.0
 _KNOWN_MAX: Final = 4096
-#: One attempt looks for so many pages at most, which bounds its time.
+#: One attempt locates at most this many pages, which bounds its time.
 WALKS_MAX: Final = 256
 
 _UNKNOWN: Final = PageSpan(b"", None, b"", {})
@@ -41,9 +41,10 @@ class _Pages:
     def __init__(self, path: Path) -> None:
         self.ends_s: Final = time.monotonic() + KNOWN_S
         self.file: Final = PageFile(path)
-        self.lows: Final[list[bytes]] = []  # of `spans`, ascending
+        self.lows: Final[list[bytes]] = []  # the `low` of each span, ascending
         self.spans: Final[list[PageSpan]] = []
-        self._address: int = _libc.mmap(None, self.file.size, 0, mmap.MAP_SHARED, self.file.fileno(), 0)  # never touched
+        # Only for mincore.
+        self._address: int = _libc.mmap(None, self.file.size, 0, mmap.MAP_SHARED, self.file.fileno(), 0)
         if self._address == ctypes.c_void_p(-1).value:
             self.file.close()
             raise OSError(ctypes.get_errno(), f"cannot map {path}")
@@ -52,10 +53,11 @@ class _Pages:
         """Raise WouldBlock unless these pages of LMDB are in memory."""
         start, size = first * self.file.page_bytes, count * self.file.page_bytes
         if start + size > self.file.size:
-            return  # damage, which the read itself meets
+            return  # the file is damaged, which is left to the actual read
         skew = start % mmap.PAGESIZE
-        found = ctypes.create_string_buffer(-(-(skew + size) // mmap.PAGESIZE))
-        if not _libc.mincore(self._address + start - skew, skew + size, found) and not all(one & 1 for one in found.raw):
+        residency = ctypes.create_string_buffer(-(-(skew + size) // mmap.PAGESIZE))
+        failed = _libc.mincore(self._address + start - skew, skew + size, residency)
+        if not failed and not all(page_flags & 1 for page_flags in residency.raw):
             raise WouldBlock
 
     def close(self) -> None:
@@ -64,8 +66,11 @@ class _Pages:
 
 
 class ResidentReads:
-    """A ReadTxn over `disk`, whose file is `path`. It raises WouldBlock, also during a scan. Call `begin` before each use, and
-    `forget` when `disk` has moved on, or is closed."""
+    """A ReadTxn over `disk` that raises WouldBlock instead of waiting for a page, even in the middle of a scan.
+
+    `path` is the data file of `disk`. Call `begin` before each use, and `forget` when `disk` switches to another checkpoint or
+    is closed.
+    """
 
     def __init__(self, disk: ReadTxn, path: Path) -> None:
         self._disk = disk
@@ -92,18 +97,19 @@ class ResidentReads:
         return self._disk.get(key)
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[Pair]:
-        span = self._scanned(start := max(prefix, after), prefix)
+        start = max(prefix, after)
+        span = self._span_for_scan(start, prefix)
         if span.high is not None and start >= span.last:
-            span = self._scanned(span.high, prefix)
+            span = self._span_for_scan(span.high, prefix)
         return self._walk(self._disk.scan(prefix, after), span, prefix)
 
     def _walk(self, pairs: Iterator[Pair], span: PageSpan, prefix: bytes) -> Iterator[Pair]:
         for pair in pairs:
             yield pair
             if span.high is not None and pair[0] >= span.last:  # the cursor is about to enter the next page
-                span = self._scanned(span.high, prefix)
+                span = self._span_for_scan(span.high, prefix)
 
-    def _scanned(self, start: bytes, prefix: bytes) -> PageSpan:
+    def _span_for_scan(self, start: bytes, prefix: bytes) -> PageSpan:
         span = self._span(start)
         for key, large in span.large.items():
             if key >= start and key.startswith(prefix) and self._pages is not None:
@@ -113,8 +119,8 @@ class ResidentReads:
     def _span(self, key: bytes) -> PageSpan:
         if (pages := self._pages) is None:
             return _UNKNOWN
-        at = bisect_right(pages.lows, key)
-        if at and ((span := pages.spans[at - 1]).high is None or key < span.high):
+        position = bisect_right(pages.lows, key)
+        if position and ((span := pages.spans[position - 1]).high is None or key < span.high):
             return span
         self._walks += 1
         if self._walks > WALKS_MAX:
@@ -123,6 +129,6 @@ class ResidentReads:
             span = pages.file.span_around(key, pages.require)
         except (OSError, StoreCorrupt):
             return _UNKNOWN
-        pages.lows.insert(at, span.low)
-        pages.spans.insert(at, span)
+        pages.lows.insert(position, span.low)
+        pages.spans.insert(position, span)
         return span

@@ -1,4 +1,4 @@
-"""A file that gets the pairs which checkpoints write, for a process that scans the state without keeping one transaction.
+"""Copies the pairs that checkpoints write into a file, for a process that scans the state across several transactions.
 
 A pair is in the file before its checkpoint is committed. So the scan and the file together have every pair of the last state
 that the scan has seen. gc would delete the data of a pair that is missing, so each record has checksums:
@@ -38,7 +38,7 @@ class Spool:
         self.path.touch(0o600)
 
     def add(self, keys: Iterable[bytes], changes: Mapping[bytes, bytes | None]) -> None:
-        """Append the changed pairs with the spool's prefixes. Raises nothing, because the checkpoint must go on."""
+        """Append the changed pairs with the spool's prefixes. Never raises, because the checkpoint must not fail."""
         pairs = [(key, changes[key]) for key in keys if key.startswith(self._prefixes) and changes[key] is not None]
         if not pairs or self.error is not None:
             return
@@ -54,11 +54,13 @@ class Spool:
 
 
 def read(path: Path) -> Iterator[Pair]:
-    """What the file has at the first call. Raises OSError."""
+    """Yield the pairs that the spool file contains when the iteration starts. Raises OSError."""
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         while file.tell() + _HEAD.size + _CRC_BYTES <= size:
-            length, crc = _HEAD.unpack(_checked(path, file.read(_HEAD.size), int.from_bytes(file.read(_CRC_BYTES))))
+            head = file.read(_HEAD.size)
+            head_crc = int.from_bytes(file.read(_CRC_BYTES))
+            length, crc = _HEAD.unpack(_checked(path, head, head_crc))
             if file.tell() + length > size:
                 return  # a later checkpoint is being written
             yield from marshal.loads(_checked(path, file.read(length), crc))

@@ -1,9 +1,9 @@
-"""The state as LMDB copies it: what state images contain. No Python code runs for a key of the file.
+"""Encodes a state image as a copy of LMDB's file, so that no Python code runs for the file's individual keys.
 
     SEPARATOR   the compacted data file of a checkpoint, in whole pages   SEPARATOR   the changes since that checkpoint
 
 Each separator is a chunk of its own, and no stream of pairs (state_stream.py) begins like it. The changes are such a stream.
-Its values are empty for a deleted key, and otherwise have one more byte in front.
+In it, a deleted key has an empty value, and every other value has one extra byte in front.
 """
 
 from __future__ import annotations
@@ -32,27 +32,33 @@ def encode(file: Iterable[bytes], changes: Iterable[Change]) -> Iterator[bytes]:
     yield from state_stream.encode((key, b"" if value is None else b"=" + value) for key, value in changes)
 
 
-def decode(rest: Iterator[bytes]) -> tuple[Iterator[bytes], Iterator[list[Change]]]:
-    """The file and the changes, from the chunks after the first separator. Read them in this order. Raises ValueError then."""
-    changes = ([(key, value[1:] if value else None) for key, value in run] for run in state_stream.decode(rest))
-    return takewhile(SEPARATOR.__ne__, rest), changes
+def decode(chunks: Iterator[bytes]) -> tuple[Iterator[bytes], Iterator[list[Change]]]:
+    """Split the chunks after the first separator into two lazy iterators: the file's pieces, and the changes.
+
+    Exhaust the first before reading the second, which raises ValueError if the input is invalid.
+    """
+    changes = ([(key, value[1:] if value else None) for key, value in run] for run in state_stream.decode(chunks))
+    return takewhile(SEPARATOR.__ne__, chunks), changes
 
 
 class CopyPipe:
-    """Turns what a blocking call writes to a descriptor into pieces. It is a socket, because any thread can shut that down."""
+    """Turns the output of a blocking call that writes to a descriptor into an iterator of pieces.
+
+    It uses a socket pair instead of a pipe, because any thread can shut a socket down.
+    """
 
     def __init__(self) -> None:
         self._reading, self._writing = socket.socketpair()
-        self._lock = threading.Lock()  # `shut` must not meet a descriptor that was closed and reused
+        self._lock = threading.Lock()  # `shut` must not use a descriptor that was closed and reused
 
     def pieces(self, write: Callable[[int], None]) -> Generator[bytes, None, None]:
-        """Run `write` in another thread; once. Raises what it raises."""
+        """Run `write(fd)` in another thread, yield its output, and propagate its exception. Call this only once."""
         with self._reading, self._reading.makefile("rb") as file, ThreadPoolExecutor(1, "copy") as thread:
-            written = thread.submit(self._write, write)
+            writer = thread.submit(self._write, write)
             try:
                 while piece := file.read(_PIECE_BYTES):
                     yield piece
-                written.result()
+                writer.result()
             finally:
                 self.shut()
 
@@ -64,6 +70,6 @@ class CopyPipe:
                 self._writing.close()
 
     def shut(self) -> None:
-        """Make further writes fail, also one that waits. Thread-safe."""
+        """Make all further writes fail, including one that is blocked now. Thread-safe."""
         with self._lock, suppress(OSError):
             self._writing.shutdown(socket.SHUT_WR)

@@ -22,7 +22,7 @@ from keelfs.metaserver.store.overlay import ABSENT, GROUP_BYTES, Change
 from keelfs.metaserver.store.pacing import RUN_KEYS, STRETCH_KEYS, dissolve, rest, sorted_runs
 from keelfs.metaserver.store.pairs import RESERVED_BYTE, Pair
 
-#: Enough for most directories and files.
+#: The number of pairs that a scan reads first. It is enough for most directories and files.
 _FIRST_PAGE: Final = 16
 #: Greater than the store's own keys, and less than all others.
 _BEFORE_ALL: Final = bytes([RESERVED_BYTE, 0xFF])
@@ -33,18 +33,20 @@ class View:
     at a time. Any thread may call `close`."""
 
     def __init__(self, source: DiskReader, changes: dict[bytes, bytes | None], index: int, digest: bytes) -> None:
-        """`changes` must belong to this view alone."""
+        """Create a view of `changes` on top of `source`. The view takes ownership of `changes`."""
         self._source = source
         self._changes = changes
         self.index = index
-        self.digest = digest  # the chain's, at `index`
-        self._groups: dict[bytes, list[bytes]] | None = None  # the changed keys, by what scans ask for
+        self.digest = digest  # the chain digest at `index`
+        self._groups: dict[bytes, list[bytes]] | None = None  # the changed keys, by their first GROUP_BYTES bytes
         self.is_closed = False
 
     def pairs(self, after: bytes = b"", count: int | None = None) -> Iterator[Pair]:
-        """The first `count` pairs behind the key `after`, in order; by default all. Pauses at intervals for the event loop
-        (pacing.py). Raises StoreError when closed meanwhile."""
-        yield from islice(merge(self._changes_after(after), self._below(after)), count)
+        """Yield the first `count` pairs after the key `after` in order, or all of them by default.
+
+        Pauses at intervals for the event loop (pacing.py). Raises StoreError if the view is closed meanwhile.
+        """
+        yield from islice(merge(self._changes_after(after), self._disk_pairs(after)), count)
         dissolve(self._changes)
 
     def copy(self) -> Iterator[bytes]:
@@ -69,13 +71,13 @@ class View:
             self._groups = self._grouped()
         changes, groups = self._changes, self._groups
         if len(prefix) >= GROUP_BYTES:
-            found = [key for key in groups.get(prefix[:GROUP_BYTES], ()) if key.startswith(prefix) and key > after]
-            keys: Iterable[bytes] = sorted(found)
+            changed_keys = [key for key in groups.get(prefix[:GROUP_BYTES], ()) if key.startswith(prefix) and key > after]
+            keys: Iterable[bytes] = sorted(changed_keys)
         else:
-            found = [key for head, group in groups.items() if head.startswith(prefix) for key in group if key > after]
-            keys = chain.from_iterable(sorted_runs(found))
-        lower = self._pages(prefix, after)
-        return merge(((key, changes[key]) for key in keys), lower) if found else lower
+            changed_keys = [key for head, group in groups.items() if head.startswith(prefix) for key in group if key > after]
+            keys = chain.from_iterable(sorted_runs(changed_keys))
+        on_disk = self._pages(prefix, after)
+        return merge(((key, changes[key]) for key in keys), on_disk) if changed_keys else on_disk
 
     def close(self) -> None:
         self.is_closed = True
@@ -97,7 +99,7 @@ class View:
                 rest()
             after, count = pairs[-1][0], STRETCH_KEYS
 
-    def _below(self, after: bytes) -> Iterator[Pair]:
+    def _disk_pairs(self, after: bytes) -> Iterator[Pair]:
         after = max(after, _BEFORE_ALL)
         while pairs := self._source.page(b"", after, RUN_KEYS):
             yield from pairs
