@@ -31,14 +31,16 @@ DELETED: Final = b"\0"
 
 _HEAD: Final = struct.Struct(">QI")
 
-#: Copying this takes half the time of creating a new one.
-_FRESH: Final = blake2b(digest_size=DIGEST_BYTES)
+#: Copying this hasher takes half the time of creating a new one.
+_EMPTY_HASHER: Final = blake2b(digest_size=DIGEST_BYTES)
 
 
 def fold(digest: bytes, index: int, writes: Sequence[bytes]) -> bytes:
-    """The digest after the entry at `index`. It updates the hash only once, whatever the entry's size, because this runs for
-    every entry."""
+    """Return the chain digest after the entry at `index`, given the previous `digest` and the entry's `writes`.
+
+    This runs for every entry, so it updates the hash only once, whatever the entry's size.
+    """
     lengths = array("I", map(len, writes)).tobytes()  # little-endian, as are LMDB's files and every machine they are made on
-    state = _FRESH.copy()
-    state.update(b"".join((digest, _HEAD.pack(index, len(writes)), lengths, *writes)))
-    return state.digest()
+    hasher = _EMPTY_HASHER.copy()
+    hasher.update(b"".join((digest, _HEAD.pack(index, len(writes)), lengths, *writes)))
+    return hasher.digest()

@@ -16,7 +16,7 @@ class AddGrant(Op):
 @operation("revoke_grant", "access.grant_table.revoke", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class RevokeGrant(Op):
-    """The grant of `name` with this subject; without a role, all its grants."""
+    """Revoke the grant of `name` with this role, volume and path. Without a role, revoke all grants of `name`."""
 
     name: str
     role: str = ""
@@ -27,7 +27,11 @@ class RevokeGrant(Op):
 @operation("revoke_token", "access.revoked_tokens.revoke", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class RevokeToken(Op):
-    """`now_s`: the time by which the proposer judges tokens. Unlike the entry's, it does not follow a jump of the clock."""
+    """Revoke a token.
+
+    `now_s` is the time against which the proposer checks the expiry of tokens. Unlike the entry's time, it does not follow a
+    jump of the clock.
+    """
 
     token: str  # its ID
     expires_s: int
@@ -52,7 +56,7 @@ class RaiseFormat(Op):
 @operation("set_backups", "cluster.backups.set_backups", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class SetBackups(Op):
-    """The fields of BackupSettings (cluster/backups.py)."""
+    """Configure the cluster's backups. The fields are those of BackupSettings (cluster/backups.py)."""
 
     archive: str
     store: str
@@ -63,7 +67,7 @@ class SetBackups(Op):
 @operation("note_rehearsal", "cluster.backups.note_rehearsal", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False,
     since=0, volume="none", sent=None)  # fmt: skip
 class NoteRehearsal(Op):
-    """A restore from this archive was rehearsed, with this result."""
+    """Record the result of a rehearsed restore from this archive."""
 
     archive: str
     error: str
@@ -73,7 +77,7 @@ class NoteRehearsal(Op):
 @operation("set_group", "cluster.catalog.set_group", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class SetGroup(Op):
-    """The fields of a Group (cluster/catalog.py)."""
+    """Store a Raft group in the catalog. The fields are those of Group (cluster/catalog.py)."""
 
     number: int
     nodes: tuple[str, ...]
@@ -101,11 +105,15 @@ class JoinCatalog(Op):
 @operation("end_mirror", "cluster.mirror.end", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
     sent=None)  # fmt: skip
 class EndMirror(Op):
-    """Stop mirroring: the cluster replaces its source. `cluster` is its own id, `source` the addresses of the source's
-    nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
-    `store`, if set, holds the data of the volumes `only` (empty = all) from now on. Unless it is `whole`, data that is missing
-    there is read from the previous store. `spread`: how many numbers are skipped beyond the minimum. `former_store` is set
-    only in a switchover, to the `store` of the source's Fence."""
+    """Stop mirroring, so that this cluster replaces its source.
+
+    `cluster` is its own ID. `source` has the addresses of the source's nodes; if it is empty, those in the state apply. `index`
+    and `digest` identify the last record that the mirror has.
+
+    If `store` is set, it holds the data of the volumes in `only` (all if empty) from now on. Unless `whole` is set, data that
+    is missing there is read from the previous store. `spread` is how many numbers are skipped beyond the minimum.
+    `former_store` is set only in a switchover, to the `store` of the source's Fence.
+    """
 
     cluster: str = ""
     source: str = ""
@@ -121,7 +129,10 @@ class EndMirror(Op):
 @operation("mirror_store", "cluster.mirror.keep", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class MirrorStore(Op):
-    """A mirror's own object store. It holds all data that the source's records up to `index` refer to; 0 = the store is new."""
+    """Set a mirror's own object store, or record how far the data has been copied to it.
+
+    The store holds all data that the source's records up to `index` refer to. An index of 0 means that the store is new.
+    """
 
     url: str  # empty = the mirror has no store of its own
     index: int = 0
@@ -133,7 +144,7 @@ class MirrorStore(Op):
 @operation("mirror_source", "cluster.mirror.relocate", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class MirrorSource(Op):
-    """The mirror's source, which has this id, is at these admin addresses now."""
+    """Record new admin addresses for the mirror's source, whose ID is `cluster`."""
 
     cluster: str
     source: str  # separated by commas
@@ -142,7 +153,7 @@ class MirrorSource(Op):
 @operation("note_mirror", "cluster.positions.note", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0,
     volume="none", sent=None)  # fmt: skip
 class NoteMirror(Op):
-    """The cluster with this id mirrors this one and has everything up to `index`, which was written at `now_ns`."""
+    """Record that the mirror with the ID `cluster` has all entries up to `index`, which was written at `now_ns`."""
 
     cluster: str
     source: str  # the admin addresses of its nodes, separated by commas
@@ -167,7 +178,10 @@ class ForgetMirror(Op):
 @operation("fence", "cluster.mirror.fence_source", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class Fence(Op):
-    """Another cluster has replaced this one in `epoch`. It has the records up to `index`; 0 = all before this entry."""
+    """Fence this cluster, because `cluster` has replaced it in `epoch`.
+
+    The successor has the records up to `index`, or all records before this entry if `index` is 0.
+    """
 
     epoch: int
     cluster: str
@@ -184,8 +198,11 @@ class Fence(Op):
 @operation("leave_volume", "ops.leave_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
     visible=False, since=0, volume="stated", sent=None)  # fmt: skip
 class LeaveVolume(Op):
-    """A step of a move at its source (ops/leave_volume.py). `group`: the target. `batches`: how many it has received. `keys`:
-    to remove. `why`: the reason of an abort. `created_ns`: of the volume, for OUTDATED."""
+    """Apply one step of a move at its source (ops/leave_volume.py).
+
+    `group` is the target, and `batches` the number of batches that it has received. `keys` are the keys to remove, and `why` is
+    the reason for an abort. `created_ns` is the volume's creation time, for the step OUTDATED.
+    """
 
     volume: int
     step: int
@@ -200,8 +217,11 @@ class LeaveVolume(Op):
 @operation("receive_volume", "ops.receive_volume.apply", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.MOVE, visible=False,
     since=0, volume="stated", sent=None)  # fmt: skip
 class ReceiveVolume(Op):
-    """A step of a move at its target (ops/receive_volume.py). `group`: the source. `moves` and `attempt` are the ticket.
-    `batch`: how many batches came before. `owner`, `owner_in`: see cluster/moves.py."""
+    """Apply one step of a move at its target (ops/receive_volume.py).
+
+    `group` is the source. `moves` and `attempt` together are the move's ticket, and `batch` is the number of earlier batches.
+    cluster/moves.py explains `owner` and `owner_in`.
+    """
 
     volume: int
     step: int

@@ -20,7 +20,7 @@ from keelfs.core.model import Dentry, Ino, Inode, Limits, SessionRecord, StateSe
 from keelfs.core.result import Result
 
 VERSION: Final = 1
-#: The format of the records that leases carry, and of a state until it is raised (keys.FORMAT, cluster/formats.py).
+#: The format of the records that leases carry, and the initial format of a state (keys.FORMAT, cluster/formats.py).
 FORMAT_VERSION: Final = 9
 MARK: Final = b"\x01"
 
@@ -29,11 +29,13 @@ _TYPE: Final = 0o170000
 _REG: Final = 0o100000
 _DIR: Final = 0o040000
 
-# version, mode, uid, gid, nlink, size, volume, parent, of the type, atime, mtime, ctime, btime, version, data_version
+# Fields: encoding version, mode, uid, gid, nlink, size, volume, parent, the type-specific field, atime, mtime, ctime, btime,
+# version, data_version.
 _INODE: Final = struct.Struct(">BHIIIQIQQqqqqQQ")
 _INODE_XATTR: Final = struct.Struct(">BHIIIQIQQqqqqQQII")
 _INODE_FULL: Final = struct.Struct(">BHIIIQIQQqqqqQQIIQQI")
-#: Access and modification time are seconds and nanoseconds here: 64 bits of nanoseconds end in 2262. The rest is as in Inode.
+#: This layout stores atime and mtime as seconds and nanoseconds, because 64 bits of nanoseconds overflow in 2262. The remaining
+#: fields are in the order of Inode.
 _INODE_WIDE: Final = struct.Struct(">BHIIIQIQQqIqIqqQQIQQII")
 _INODE_BYTES: Final = _INODE.size
 _INODE_XATTR_BYTES: Final = _INODE_XATTR.size
@@ -41,14 +43,15 @@ _INODE_FULL_BYTES: Final = _INODE_FULL.size
 _PARENT_AT: Final = struct.calcsize(">BHIIIQI")
 _VERSION_AT: Final = struct.calcsize(">BHIIIQIQQqqqq")
 _WIDE_VERSION_AT: Final = struct.calcsize(">BHIIIQIQQqIqIqq")
-_RARE: Final = (0, 0, 0, 0, 0)
+_NO_RARE_FIELDS: Final = (0, 0, 0, 0, 0)
 _inode_pack: Final = _INODE.pack
 _inode_unpack: Final = _INODE.unpack
 
 _DENTRY_SHORT: Final = struct.Struct(">BQI")
 _DENTRY_LONG: Final = struct.Struct(">BQQ")
 _LISTING: Final = struct.Struct(">BQ")
-#: The high half of an entry's first byte: 1 = the cookie has 4 bytes (or none: a listing), 2 = it has 8.
+#: The upper four bits of a directory entry's first byte: 1 if the cookie has 4 bytes (or is absent, as in a listing), 2 if it
+#: has 8.
 _SHORT: Final = 0x10
 _LONG: Final = 0x20
 
@@ -71,7 +74,8 @@ _ACCOUNT: Final = struct.Struct(">BQQQQIq")
 _ACCOUNT_BYTES: Final = _ACCOUNT.size
 _account_pack: Final = _ACCOUNT.pack
 _account_unpack: Final = _ACCOUNT.unpack
-#: With limits: the fields of Limits, since when a soft one is exceeded, whether they are the default ones.
+#: An account with limits adds the fields of Limits, the time since which a soft limit has been exceeded, and whether the limits
+#: are the defaults.
 _ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQIqQQQQIQQqB")
 
 
@@ -84,10 +88,16 @@ class DeleteQueueEntry(NamedTuple):
 
 
 class Acked(NamedTuple):
-    """The part of a session that every operation needs: results up to `seq` were dropped; the session's inodes are those of
-    `volume`. `dormant`: see SessionRecord. `journaled`: the seq of the last change from its journal that has taken effect;
-    while the session is being deleted, that of the last deleted result. `leased_until`: the version of the last such change
-    that was not late. Until then, no other session had changed what the leases of its journal cover."""
+    """The part of a session's state that every operation reads.
+
+    - `seq`: results up to this seq were acknowledged and deleted.
+    - `volume`: the only volume whose inodes the session may use.
+    - `dormant`: see SessionRecord.
+    - `journaled`: the seq of the last journaled change that took effect. While the session is being deleted, this field holds
+      the seq of the last deleted result instead.
+    - `leased_until`: the version of the last journaled change that was not late. Up to this version, no other session had
+      changed anything that the journal's leases cover.
+    """
 
     seq: int
     volume: int
@@ -121,19 +131,19 @@ class KeptAcl(NamedTuple):
 class KeptAccount(NamedTuple):
     """The usage and limits of a directory, user or group (accounting.py)."""
 
-    parent: int  # of a directory: the one above it
+    parent: int  # directories only: the parent directory
     bytes: int
     files: int
     dirs: int
     limits: Limits | None
-    since_ns: int  # since when a soft limit is exceeded; 0 = none is
-    inherited: bool  # the limits are the volume's default ones
-    height: int = 0  # of a directory: an upper bound of the levels of directories below it
-    moved_ns: int = 0  # of a directory: the time of day at which it was moved to its parent; 0 if it was created there
+    since_ns: int  # the time since which a soft limit has been exceeded; 0 if none is exceeded
+    inherited: bool  # the limits are the volume's defaults
+    height: int = 0  # directories only: an upper bound of the depth of the subtree
+    moved_ns: int = 0  # directories only: the time of day of the move to its parent; 0 if it was created there
 
 
 class ChargedNames(NamedTuple):
-    """The names of a file in one directory, and the bytes that the directory is charged for the file."""
+    """The number of names that a file has in one directory, and the bytes that the directory is charged for the file."""
 
     number: int
     bytes: int
@@ -142,7 +152,7 @@ class ChargedNames(NamedTuple):
 class LoadRecord(NamedTuple):
     """The progress of loading a volume from a dump. The dump's node n gets the inode number `first_ino` + n."""
 
-    dump: str  # which one
+    dump: str  # identifies the dump
     first_ino: int
     nodes_max: int  # how many inode numbers are reserved
     nodes: int  # loaded so far
@@ -151,47 +161,48 @@ class LoadRecord(NamedTuple):
 
 
 class KeptClone(NamedTuple):
-    """A copy that has no name yet (ops/grow_clone.py)."""
+    """An unfinished clone, which has no name yet (ops/grow_clone.py)."""
 
     volume: int
-    first: int  # its top; the others follow
-    numbers: int
-    used: int
+    first: int  # the inode number of the clone's root; its other inodes follow consecutively
+    numbers: int  # how many inode numbers are reserved
+    used: int  # how many of the reserved numbers are in use
 
 
 class LockWait(NamedTuple):
-    """The inode and kind of lock that a request waits for, and which of the session's owners made it."""
+    """A waiting lock request: the inode, the kind of lock, and the lock owner within the session."""
 
     ino: int
     kind: int
     owner: int
 
 
-def _unpack(layout: struct.Struct, value: bytes, what: str) -> tuple[int, ...]:
-    """The fields after the version byte."""
+def _unpack(layout: struct.Struct, value: bytes, record_name: str) -> tuple[int, ...]:
+    """Return the fields after the version byte. Raises CorruptState if the length or the version is wrong."""
     if len(value) != layout.size or value[0] != VERSION:
-        raise _corrupt(what, value)
+        raise _corrupt(record_name, value)
     return layout.unpack(value)[1:]
 
 
-def _corrupt(what: str, value: bytes) -> CorruptState:
-    return CorruptState(f"{what}: {len(value)} bytes that start with {value[:16].hex()}")
+def _corrupt(record_name: str, value: bytes) -> CorruptState:
+    return CorruptState(f"{record_name}: {len(value)} bytes that start with {value[:16].hex()}")
 
 
 # --- inode ------------------------------------------------------------------------------------------------------------
 
 
-#: By number: inodes that were encoded last, and their values. An operation stores its inodes, then its result, which contains
-#: them, and the next operation often needs the same directory. Both directions compare by identity, which costs least. What is
-#: forgotten differs between nodes, so the fields of an inode must always be those that decoding gives: see _encode_inode.
+#: A cache of recently encoded inodes and their encodings, by inode number. An operation encodes an inode once for the state and
+#: again for its result, and the next operation often decodes the same directory. Lookups compare by identity, which is
+#: cheapest. Nodes evict at different times, so a cached inode must equal the result of decoding its value, or replicas would
+#: diverge. See _encode_inode for the fields that must be 0.
 _RECENT: Final[dict[int, tuple[Inode, bytes]]] = {}
 _RECENT_MAX: Final = 1000
 
 
 def encode_inode(inode: Inode) -> bytes:
-    kept = _RECENT.get(inode[0])
-    if kept is not None and kept[0] is inode:
-        return kept[1]
+    cached = _RECENT.get(inode[0])
+    if cached is not None and cached[0] is inode:
+        return cached[1]
     if len(_RECENT) >= _RECENT_MAX:
         _RECENT.clear()
     value = _encode_inode(inode)
@@ -202,62 +213,64 @@ def encode_inode(inode: Inode) -> bytes:
 def _encode_inode(inode: Inode) -> bytes:
     """Encode an inode. Its type selects which of rdev, allocated and next_cookie is stored; the others are 0. Rare fields come
     last and are omitted if empty: the lengths of the attributes' names and of all attributes, then ACLs and flags."""
-    # By position here and in decode_inode, because names would double the time (test_core_codec.py guards the order).
+    # Fields are accessed by position here and in decode_inode, because access by name would double the time. test_core_codec.py
+    # checks the order.
     (_, mode, uid, gid, nlink, size, volume, parent, rdev, allocated, cookie, at, mt, ct, bt, version, data) = inode[:17]
-    own, rare = allocated or cookie or rdev, inode[17:]
-    fixed = (VERSION, mode, uid, gid, nlink, size, volume, parent, own, at, mt, ct, bt, version, data)
+    by_type = allocated or cookie or rdev
+    rare = inode[17:]
+    fixed = (VERSION, mode, uid, gid, nlink, size, volume, parent, by_type, at, mt, ct, bt, version, data)
     try:
-        if rare == _RARE:
+        if rare == _NO_RARE_FIELDS:
             return _inode_pack(*fixed)
         xattrs, acl, default_acl, flags, attributes = rare
         if acl or default_acl or flags:
             return _INODE_FULL.pack(*fixed, xattrs, attributes, acl, default_acl, flags)
         return _INODE_XATTR.pack(*fixed, xattrs, attributes)
-    except struct.error:  # a time out of range; any other error is raised again here
+    except struct.error:  # a time is out of range; any other packing error recurs on the next line
         return _INODE_WIDE.pack(*fixed[:9], *divmod(at, _NS), *divmod(mt, _NS), *fixed[11:], *rare)
 
 
 def decode_inode(ino: int, value: bytes) -> Inode:
-    kept = _RECENT.get(ino)
-    return kept[0] if kept is not None and kept[1] is value else _decode_inode(ino, value)
+    cached = _RECENT.get(ino)
+    return cached[0] if cached is not None and cached[1] is value else _decode_inode(ino, value)
 
 
 def _decode_inode(ino: int, value: bytes) -> Inode:
-    rare: Sequence[int] = _RARE
+    rare: Sequence[int] = _NO_RARE_FIELDS
     if len(value) == _INODE_BYTES:
-        first, mode, uid, gid, nlink, size, volume, parent, own, at, mt, ct, bt, version, data = _inode_unpack(value)
+        tag, mode, uid, gid, nlink, size, volume, parent, by_type, at, mt, ct, bt, version, data = _inode_unpack(value)
     elif len(value) in (_INODE_XATTR_BYTES, _INODE_FULL_BYTES):
         layout = _INODE_XATTR if len(value) == _INODE_XATTR_BYTES else _INODE_FULL
-        first, mode, uid, gid, nlink, size, volume, parent, own, at, mt, ct, bt, version, data, *found = layout.unpack(value)
-        xattrs, attributes, acl, default_acl, flags = (*found, 0, 0, 0)[: len(_RARE)]
+        tag, mode, uid, gid, nlink, size, volume, parent, by_type, at, mt, ct, bt, version, data, *tail = layout.unpack(value)
+        xattrs, attributes, acl, default_acl, flags = (*tail, 0, 0, 0)[: len(_NO_RARE_FIELDS)]
         rare = (xattrs, acl, default_acl, flags, attributes)
     elif len(value) == _INODE_WIDE.size:
         fields = _INODE_WIDE.unpack(value)
-        first, mode, uid, gid, nlink, size, volume, parent, own, at_s, at, mt_s, mt, ct, bt, version, data, *rare = fields
+        tag, mode, uid, gid, nlink, size, volume, parent, by_type, at_s, at, mt_s, mt, ct, bt, version, data, *rare = fields
         if max(at, mt) >= _NS:
             raise _corrupt(f"inode {ino}", value)
         at, mt = at_s * _NS + at, mt_s * _NS + mt
     else:
         raise _corrupt(f"inode {ino}", value)
-    if first != VERSION:
+    if tag != VERSION:
         raise _corrupt(f"inode {ino}", value)
     kind = mode & _TYPE
     if kind == _REG:
-        return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, 0, own, 0, at, mt, ct, bt, version, data, *rare)
+        return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, 0, by_type, 0, at, mt, ct, bt, version, data, *rare)
     if kind == _DIR:
-        return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, 0, 0, own, at, mt, ct, bt, version, data, *rare)
-    return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare)
+        return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, 0, 0, by_type, at, mt, ct, bt, version, data, *rare)
+    return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, by_type, 0, 0, at, mt, ct, bt, version, data, *rare)
 
 
-#: The first unpacks a regular file's key, its value in the short form, and a zero byte. The second puts these numbers into the
-#: order of Inode's fields, with that zero (-1) for the fields that the short form lacks.
+#: `_file_unpack` unpacks the concatenation of a regular file's key, its value in the short form, and a zero byte.
+#: `_file_fields` reorders the result into Inode's fields, and uses the zero (index -1) for fields that the short form lacks.
 _file_unpack: Final = struct.Struct(f">xQx{_INODE.format[2:]}B").unpack
-_FILE_PLACES: Final = (*range(8), -1, 8, -1, *range(9, 15), *[-1] * len(_RARE))
-_file_fields: Final[Callable[[tuple[int, ...]], Any]] = itemgetter(*_FILE_PLACES)
+_FILE_INDEXES: Final = (*range(8), -1, 8, -1, *range(9, 15), *[-1] * len(_NO_RARE_FIELDS))
+_file_fields: Final[Callable[[tuple[int, ...]], Any]] = itemgetter(*_FILE_INDEXES)
 
 
 def decode_inodes(keys: Iterable[bytes], values: Iterable[bytes | None]) -> list[Inode]:
-    """Decode many inodes, faster than one by one if most are regular files. A missing value is damage."""
+    """Decode many inodes, with a fast path for regular files. Raises CorruptState for a missing value."""
     return [
         inode_from(_file_fields(_file_unpack(key + value + b"\0")))
         if value and len(value) == _INODE_BYTES and value[0] == VERSION and value[1] >> 4 == _REG >> 12
@@ -267,9 +280,9 @@ def decode_inodes(keys: Iterable[bytes], values: Iterable[bytes | None]) -> list
 
 
 def inode_version(value: bytes) -> int:
-    """The version of an encoded inode. Checks nothing, and so takes a tenth of the time of decoding."""
-    at = _WIDE_VERSION_AT if len(value) == _INODE_WIDE.size else _VERSION_AT
-    return int.from_bytes(value[at : at + 8])
+    """Return the version of an encoded inode without validating it, which takes a tenth of the time of decoding."""
+    offset = _WIDE_VERSION_AT if len(value) == _INODE_WIDE.size else _VERSION_AT
+    return int.from_bytes(value[offset : offset + 8])
 
 
 def inode_is_plain(value: bytes) -> bool:
@@ -278,12 +291,12 @@ def inode_is_plain(value: bytes) -> bool:
 
 
 def inode_parent(value: bytes) -> int:
-    """The parent of an encoded inode. Checks nothing."""
+    """Return the parent of an encoded inode without validating it."""
     return int.from_bytes(value[_PARENT_AT : _PARENT_AT + 8])
 
 
 def with_parent(value: bytes, parent: int) -> bytes:
-    """An encoded inode with another parent."""
+    """Return a copy of an encoded inode with its parent replaced."""
     return value[:_PARENT_AT] + _U64.pack(parent) + value[_PARENT_AT + _U64.size :]
 
 
@@ -298,13 +311,13 @@ def encode_dentry(ino: int, kind: int, cookie: int) -> bytes:
 
 def decode_dentry(value: bytes) -> Dentry:
     if len(value) == _DENTRY_SHORT.size:
-        first, ino, cookie = _DENTRY_SHORT.unpack(value)
-        if first & 0xF0 == _SHORT:
-            return Dentry(ino, first & 15, cookie)
+        tag, ino, cookie = _DENTRY_SHORT.unpack(value)
+        if tag & 0xF0 == _SHORT:
+            return Dentry(ino, tag & 15, cookie)
     elif len(value) == _DENTRY_LONG.size:
-        first, ino, cookie = _DENTRY_LONG.unpack(value)
-        if first & 0xF0 == _LONG:
-            return Dentry(ino, first & 15, cookie)
+        tag, ino, cookie = _DENTRY_LONG.unpack(value)
+        if tag & 0xF0 == _LONG:
+            return Dentry(ino, tag & 15, cookie)
     raise _corrupt("entry", value)
 
 
@@ -316,21 +329,21 @@ def decode_listing(value: bytes) -> tuple[Ino, int, bytes]:
     """Decode a listing's value into inode number, type and name."""
     if len(value) <= _LISTING.size or value[0] & 0xF0 != _SHORT:
         raise _corrupt("listing", value)
-    first, ino = _LISTING.unpack_from(value)
-    return ino, first & 15, value[9:]
+    tag, ino = _LISTING.unpack_from(value)
+    return ino, tag & 15, value[9:]
 
 
-#: The name in a listing's value. Checks nothing.
+#: Extracts the name from a listing's value without validating it.
 listed_name: Final[Callable[[bytes], bytes]] = itemgetter(slice(_LISTING.size, None))
 
 
 def entry_ino(value: bytes) -> int:
-    """The inode of an entry, from the value of either of its keys."""
+    """Return the inode number in a DENTRY or LISTING value."""
     return int.from_bytes(value[1:9])
 
 
 def entry_type(value: bytes) -> int:
-    """The file type of an entry, from the value of either of its keys."""
+    """Return the file type in a DENTRY or LISTING value."""
     return value[0] & 15
 
 
@@ -373,7 +386,7 @@ def encode_backlog(after: int, *, again: bool) -> bytes:
 
 
 def decode_backlog(value: bytes) -> tuple[int, bool]:
-    """The last directory that this round has charged, and whether the file has changed during the round."""
+    """Return the last directory charged in this round, and whether the file has changed during the round."""
     after, again = _unpack(_BACKLOG, value, "backlog")
     return after, bool(again)
 
@@ -409,14 +422,14 @@ def decode_ledger(value: bytes) -> Ledger:
 
 
 def ledger_fields(value: bytes) -> tuple[int, int, StateSettings]:
-    """The bytes, the inodes and the settings in a ledger."""
+    """Decode a ledger into its used bytes, its number of inodes, and its settings."""
     if len(value) != _LEDGER.size or value[0] != VERSION or value[_LEDGER_ACL_AT] > 1:
         raise _corrupt("ledger", value)
     fields = _LEDGER.unpack(value)
     return fields[1], fields[2], _settings(fields[3:])
 
 
-_settings: Final = lru_cache(1024)(StateSettings._make)  # every entry reads them, and they rarely change
+_settings: Final = lru_cache(1024)(StateSettings._make)  # every log entry reads the settings, and they rarely change
 
 
 def encode_trash(ino: int, days: int) -> bytes:
@@ -441,7 +454,7 @@ def decode_acl(value: bytes) -> KeptAcl:
 
 def encode_ranges(ranges: list[tuple[int, int]]) -> bytes:
     """Encode pairs of numbers in the order given, such as the first and last number of each range."""
-    return bytes((VERSION,)) + b"".join([_PAIR.pack(*one) for one in ranges])
+    return bytes((VERSION,)) + b"".join([_PAIR.pack(*pair) for pair in ranges])
 
 
 def decode_ranges(value: bytes) -> list[tuple[int, int]]:
@@ -451,8 +464,10 @@ def decode_ranges(value: bytes) -> list[tuple[int, int]]:
 
 
 def without_first(value: bytes, number: int, count: int = 1) -> bytes | None:
-    """The encoded ranges without `count` numbers from `number` on, if the first range begins with them and has more;
-    otherwise None."""
+    """Remove `count` numbers, starting at `number`, from the front of the encoded ranges, and return the new encoding.
+
+    Returns None unless the first range starts at `number` and has more than `count` numbers.
+    """
     if len(value) % _PAIR.size != 1 or len(value) == 1 or value[0] != VERSION:
         return None
     first, last = _PAIR.unpack_from(value, 1)
@@ -460,7 +475,7 @@ def without_first(value: bytes, number: int, count: int = 1) -> bytes | None:
 
 
 def last_range(value: bytes) -> tuple[int, int]:
-    """The last range of `decode_ranges`, without decoding the others. There must be at least one."""
+    """Decode only the last of the encoded ranges. Raises CorruptState if there is none."""
     if len(value) % _PAIR.size != 1 or len(value) == 1 or value[0] != VERSION:
         raise _corrupt("allocation", value)
     first, last = _PAIR.unpack_from(value, len(value) - _PAIR.size)
@@ -472,7 +487,7 @@ def encode_lock_wait(wait: LockWait) -> bytes:
 
 
 def decode_lock_wait(value: bytes) -> LockWait:
-    return LockWait._make(_unpack(_LOCK_WAIT, value, "wait for a lock"))
+    return LockWait._make(_unpack(_LOCK_WAIT, value, "waiting lock request"))
 
 
 def encode_clone(clone: KeptClone) -> bytes:
@@ -480,11 +495,11 @@ def encode_clone(clone: KeptClone) -> bytes:
 
 
 def decode_clone(value: bytes) -> KeptClone:
-    return KeptClone._make(_unpack(_CLONE, value, "copy without a place"))
+    return KeptClone._make(_unpack(_CLONE, value, "unfinished clone"))
 
 
 def encode_usage(parent: int, used: int, files: int, dirs: int, height: int, moved_ns: int = 0) -> bytes:
-    """An account without limits."""
+    """Encode an account that has no limits."""
     return _account_pack(VERSION, parent, used, files, dirs, height, moved_ns)
 
 
@@ -531,20 +546,22 @@ _LOAD_ORIGIN: Final = struct.Struct(">HH")
 
 
 def encode_session(session: SessionRecord) -> bytes:
-    """The session without its number (the key) and acked_seq (which has its own key). The identity follows the client's name
-    after a byte that UTF-8 does not use."""
+    """Encode a session without its number, which is in the key, and without `acked_seq`, which has its own key.
+
+    The byte 0xff, which never occurs in UTF-8, separates the client's name from the identity.
+    """
     client = session.client.encode() + (b"\xff" + session.identity.encode() if session.identity else b"")
     fixed = session.volume, session.root, session.opened_index, session.stateless
     return _SESSION.pack(VERSION, *fixed, len(session.secret), len(client)) + session.secret + client
 
 
 def root_of_session(value: bytes) -> tuple[int, int]:
-    """The volume and the root, quickly. Zeros if the record is damaged."""
+    """Return a session's volume and root without decoding the rest, or (0, 0) if the record is truncated."""
     return _SESSION.unpack_from(value)[1:3] if len(value) >= _SESSION.size else (0, 0)
 
 
 def decode_session(number: int, value: bytes, acked_seq: int) -> SessionRecord:
-    (volume, root, opened_index, stateless), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
+    (volume, root, opened_index, stateless), (secret, names) = _unpack_with_strings(_SESSION, value, f"session {number}")
     client, _, identity = names.partition(b"\xff")
     return SessionRecord(
         number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity), stateless=bool(stateless)
@@ -559,7 +576,7 @@ def encode_volume(volume: Volume) -> bytes:
 
 
 def decode_volume(number: int, value: bytes) -> Volume:
-    (state, root, created_ns), (name, settings) = _with_tails(_VOLUME, value, f"volume {number}")
+    (state, root, created_ns), (name, settings) = _unpack_with_strings(_VOLUME, value, f"volume {number}")
     states = state == _DESTROYED, state == _LOADING, state == _AWAY
     return Volume(number, _text(name), Ino(root), _text(settings), created_ns, *states)
 
@@ -567,30 +584,32 @@ def decode_volume(number: int, value: bytes) -> Volume:
 def encode_load(load: LoadRecord) -> bytes:
     dump = load.dump.encode()
     head = _LOAD.pack(VERSION, load.first_ino, load.nodes_max, load.nodes, load.batches, len(dump), len(load.origins))
-    return head + dump + b"".join([_LOAD_ORIGIN.pack(*one) for one in load.origins])
+    return head + dump + b"".join([_LOAD_ORIGIN.pack(*origin) for origin in load.origins])
 
 
 def decode_load(value: bytes) -> LoadRecord:
     if len(value) < _LOAD.size or value[0] != VERSION:
         raise _corrupt("load", value)
-    _, first_ino, nodes_max, nodes, batches, dump, origins = _LOAD.unpack_from(value)
-    start = _LOAD.size + dump
-    if len(value) != start + origins * _LOAD_ORIGIN.size:
+    _, first_ino, nodes_max, nodes, batches, dump_length, origin_count = _LOAD.unpack_from(value)
+    start = _LOAD.size + dump_length
+    if len(value) != start + origin_count * _LOAD_ORIGIN.size:
         raise _corrupt("load", value)
-    found = tuple([(old, new) for old, new in _LOAD_ORIGIN.iter_unpack(value[start:])])
-    return LoadRecord(_text(value[_LOAD.size : start]), first_ino, nodes_max, nodes, batches, found)
+    origins = tuple([(old, new) for old, new in _LOAD_ORIGIN.iter_unpack(value[start:])])
+    return LoadRecord(_text(value[_LOAD.size : start]), first_ino, nodes_max, nodes, batches, origins)
 
 
-def _with_tails(layout: struct.Struct, value: bytes, what: str) -> tuple[tuple[int, ...], tuple[bytes, bytes]]:
-    """The fields between the version byte and the two lengths at the end of the struct, and the two strings that these
-    describe."""
+def _unpack_with_strings(layout: struct.Struct, value: bytes, record_name: str) -> tuple[tuple[int, ...], tuple[bytes, bytes]]:
+    """Unpack a struct that ends with two lengths and is followed by two byte strings of those lengths.
+
+    Returns the fields between the version byte and the lengths, and the two strings.
+    """
     if len(value) < layout.size or value[0] != VERSION:
-        raise _corrupt(what, value)
-    *fields, first, second = layout.unpack_from(value)
+        raise _corrupt(record_name, value)
+    *fields, first_length, second_length = layout.unpack_from(value)
     start = layout.size
-    if len(value) != start + first + second:
-        raise _corrupt(what, value)
-    return tuple(fields[1:]), (value[start : start + first], value[start + first :])
+    if len(value) != start + first_length + second_length:
+        raise _corrupt(record_name, value)
+    return tuple(fields[1:]), (value[start : start + first_length], value[start + first_length :])
 
 
 def _text(raw: bytes) -> str:
@@ -624,10 +643,10 @@ def encode_result(result: Result) -> bytes:
     mask = _EXISTED if existed else 0
     body = b""
     bit = 1
-    for one in (inode, parent, parent2, other):
-        if one is not None:
-            value = encode_inode(one)
-            body += _ino_pack(one[0], len(value)) + value
+    for result_inode in (inode, parent, parent2, other):
+        if result_inode is not None:
+            value = encode_inode(result_inode)
+            body += _ino_pack(result_inode[0], len(value)) + value
             mask |= bit
         bit <<= 1
     if first or count:
@@ -648,29 +667,29 @@ def decode_result(value: bytes) -> Result:
 
 def _decode_result(value: bytes) -> Result:
     version, mask = _HEAD.unpack_from(value)
-    at = _HEAD.size
+    offset = _HEAD.size
     if version != VERSION:
         raise _corrupt("result", value)
     if mask & _HAS_ERROR:
-        return Result(_ERRNO.unpack(value[at:])[0])
+        return Result(_ERRNO.unpack(value[offset:])[0])
     inodes: list[Inode | None] = []
     for bit in _INODE_FIELDS:
         if not mask & bit:
             inodes.append(None)
             continue
-        ino, length = _INO.unpack_from(value, at)
-        at += _INO.size
-        inodes.append(decode_inode(ino, value[at : at + length]))
-        at += length
+        ino, length = _INO.unpack_from(value, offset)
+        offset += _INO.size
+        inodes.append(decode_inode(ino, value[offset : offset + length]))
+        offset += length
     first = count = 0
     if mask & _HAS_NUMBERS:
-        first, count = _NUMBERS.unpack_from(value, at)
-        at += _NUMBERS.size
+        first, count = _NUMBERS.unpack_from(value, offset)
+        offset += _NUMBERS.size
     detail = ""
     if mask & _HAS_DETAIL:
-        detail = value[at + _DETAIL_LENGTH.size :].decode()
-        at += _DETAIL_LENGTH.size + _DETAIL_LENGTH.unpack_from(value, at)[0]
-    if at != len(value):
+        detail = value[offset + _DETAIL_LENGTH.size :].decode()
+        offset += _DETAIL_LENGTH.size + _DETAIL_LENGTH.unpack_from(value, offset)[0]
+    if offset != len(value):
         raise _corrupt("result", value)
     inode, parent, parent2, other = inodes
     return Result(0, detail, inode, parent, parent2, other, bool(mask & _EXISTED), first, count)

@@ -20,18 +20,25 @@ from keelfs.core.model import Inode, Volume
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.txn import ReadTxn
 
-#: How old a change may be that a client made under a lease.
+#: The maximum age of the timestamp of a change that a client made under a lease.
 LATE_NS: Final = 86_400 * 1_000_000_000
-#: How old its ctime may be. A journal waits for 10 s at most, unless something has failed.
+#: The maximum age of such a change's ctime. A journal is sent within 10 s unless something has failed.
 CTIME_AGE_NS: Final = 15 * 1_000_000_000
 
 
 class Context(NamedTuple):
-    """What an operation is applied with. `version` becomes the version of everything the entry changes. It is the entry's
-    index, until a promotion moves it ahead (cluster/succession.py). `seq` is the item's. `accounting` holds the accounts as
-    changed by the entry so far. `now_ns` is for the times of inodes: the entry's time of day, `wall_ns`, unless a mount's
-    journal sets it back. Both jump with a wrong clock. Whatever expires must count from `entry_ns`, the steady time.
-    `identity`: who has asked the service for the change, if it is no session's. `is_late`: see Item."""
+    """The inputs of an operation besides its own fields and the state.
+
+    - `version`: the new version of everything that the entry changes. It equals the entry's index until a promotion moves
+      versions ahead (cluster/succession.py).
+    - `now_ns`: the time for inode timestamps. It equals `wall_ns` unless the change comes from a journal and was made earlier.
+    - `seq`, `is_late`: copied from the Item.
+    - `accounting`: the accounts, including the changes that this entry has made so far.
+    - `entry_ns`: the entry's steady time. Every expiry must be measured by it, because a wrong clock makes `now_ns` and
+      `wall_ns` jump.
+    - `wall_ns`: the entry's time of day.
+    - `identity`: the identity that requested the change, if the change does not come from a session.
+    """
 
     version: int
     now_ns: int
@@ -45,24 +52,30 @@ class Context(NamedTuple):
     is_late: bool = False
 
     def ctime_ns(self, at_ns: int = 0) -> int:
-        """The ctime of a change that was made at `at_ns`; 0: at `now_ns`. Incremental backups look for ctimes after their last
-        run, so a change that another mount may have missed gets the time of its arrival."""
+        """Return the ctime for a change that was made at `at_ns`, or at `now_ns` if `at_ns` is 0.
+
+        A late or delayed change gets the time of its arrival instead. Otherwise an incremental backup on another mount, which
+        looks for ctimes after its last run, could miss the change.
+        """
         at_ns = at_ns or self.now_ns
         return self.wall_ns if self.is_late or self.wall_ns - at_ns > CTIME_AGE_NS else at_ns
 
 
 def journal_time(at_ns: int, wall_ns: int) -> int:
-    """The time of a change from a journal: what the client's programs have seen, unless it is too old or in the future."""
+    """Return the timestamp for a journaled change.
+
+    This is `at_ns`, which the client's programs have already seen, or `wall_ns` if `at_ns` is 0, too old or in the future.
+    """
     return at_ns if at_ns and 0 <= wall_ns - at_ns <= LATE_NS else wall_ns
 
 
 def gone(ino: int) -> FsError:
-    """The error for an inode that does not exist, and for one that the caller may not know of."""
+    """Return the error for an inode that does not exist, or whose existence must be hidden from the caller."""
     return FsError(errno.ENOENT, f"inode {ino} is gone")
 
 
 def load(txn: ReadTxn, ino: int) -> Inode:
-    """The inode; ENOENT if it is gone."""
+    """Load an inode. Raises ENOENT if it does not exist."""
     value = txn.get(inode_key(ino))
     if value is None:
         raise gone(ino)
@@ -70,7 +83,7 @@ def load(txn: ReadTxn, ino: int) -> Inode:
 
 
 def load_in(txn: ReadTxn, volume: int, ino: int) -> Inode:
-    """The inode; ENOENT if it is gone or belongs to another volume."""
+    """Load an inode. Raises ENOENT if it does not exist or belongs to another volume."""
     inode = load(txn, ino)
     if inode.volume != volume:
         raise gone(ino)
@@ -78,7 +91,7 @@ def load_in(txn: ReadTxn, volume: int, ino: int) -> Inode:
 
 
 def load_known(txn: ReadTxn, ino: int) -> Inode:
-    """An inode that the state refers to. If it is missing, that is damage: CorruptState."""
+    """Load an inode that the state refers to. Raises CorruptState if it is missing."""
     value = txn.get(inode_key(ino))
     if value is None:
         raise CorruptState(f"inode {ino} is referenced but missing")
@@ -86,7 +99,7 @@ def load_known(txn: ReadTxn, ino: int) -> Inode:
 
 
 def load_for(txn: ReadTxn, ctx: Context, ino: int) -> Inode:
-    """The inode that an operation names. ENOENT if it is gone or belongs to another volume than the session."""
+    """Load an inode for an operation. Raises ENOENT if it does not exist or is outside the session's volume."""
     value = txn.get(inode_key(ino)) if 0 <= ino < 1 << 64 else None
     if value is None:
         raise gone(ino)
@@ -97,7 +110,10 @@ def load_for(txn: ReadTxn, ctx: Context, ino: int) -> Inode:
 
 
 def load_volume(txn: ReadTxn, number: int, *, loading: bool = False, destroyed: bool = False) -> Volume:
-    """The volume. ENOENT if it does not exist, is away, or is in a state that the caller does not accept."""
+    """Load a volume. Raises ENOENT if it does not exist or belongs to another Raft group.
+
+    A volume that is being loaded or destroyed also gives ENOENT, unless `loading` or `destroyed` allows it.
+    """
     value = txn.get(volume_key(number)) if number < 1 << 32 else None
     volume = None if value is None else decode_volume(number, value)
     if volume is None or volume.away or (volume.loading and not loading) or (volume.destroyed and not destroyed):

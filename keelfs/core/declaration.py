@@ -15,23 +15,23 @@ from keelfs.core.model import Mode
 
 
 class Does(enum.Flag):
-    """What a request may do. Flags are slow to test, so select by them at import."""
+    """The effects that a request may have. Testing flags is slow, so build sets of operations from them at import time."""
 
     NOTHING = 0
-    MAKE_INODE = enum.auto()  # with the number `ino`, in the directory `parent`
+    MAKE_INODE = enum.auto()  # create an inode with the number `ino` in the directory `parent`
     ADD_NAME = enum.auto()
     REMOVE_NAME = enum.auto()
-    MOVE_DIRECTORY = enum.auto()  # or remove one
+    MOVE_DIRECTORY = enum.auto()  # move or remove a directory
     ORPHAN = enum.auto()  # leave an inode without a name, or give a name to such an inode
     WRITE = enum.auto()  # change the bytes of a file that exists
-    SET_ATTRIBUTES = enum.auto()  # replace values that footprint.replaced must know
-    RESIZE = enum.auto()  # change what the inode `ino2`, or else `ino`, is charged for
-    REGRANT = enum.auto()  # change who can reach an inode, and all below it
+    SET_ATTRIBUTES = enum.auto()  # replace attribute values, which footprint.replaced must cover
+    RESIZE = enum.auto()  # change the quota charge of the inode `ino2`, or of `ino` if there is no `ino2`
+    REGRANT = enum.auto()  # change which users can reach an inode and everything below it
     ADD_SLICES = enum.auto()
     BRING_DATA = enum.auto()  # make existing data reachable from another directory
-    COPY_TREE = enum.auto()  # of any size, with any owners
+    COPY_TREE = enum.auto()  # copy a tree of any size, with any owners
     SUM_UP = enum.auto()  # depend on directories that it does not name, so leaseholders send their journals first
-    OPEN = enum.auto()  # its session holds the resulting file open
+    OPEN = enum.auto()  # leave the resulting file open in the session
     STEP = enum.auto()  # be a step of a Run. Its rules are a RunOfOne (tree/open_run.py)
     LOCK = enum.auto()  # take, release or await a file lock
     CHANGE_SESSIONS = enum.auto()  # open or close sessions, or bring them from another Raft group
@@ -56,8 +56,10 @@ class Despite(enum.Flag):
 
 
 class May(enum.Enum):
-    """What a grant's users need on an inode: any one of the value's permission bits. The inode must also be inside the
-    grant, and SEE asks for no more than that."""
+    """The permission that a grant's users need on an inode. Any one of the value's permission bits is enough.
+
+    The inode must also be inside the grant. SEE requires nothing else.
+    """
 
     SEE = 0
     SEARCH = 1
@@ -65,7 +67,7 @@ class May(enum.Enum):
     READ = 4
     READ_OR_RUN = 4 | 1
     READ_OR_WRITE = 4 | 2
-    DEPENDS = -1  # on the request; a function of metaserver/access/guard.py decides
+    DEPENDS = -1  # depends on the request; a function in metaserver/access/guard.py decides
 
 
 class ByNumber(NamedTuple):
@@ -76,8 +78,10 @@ class ByNumber(NamedTuple):
 
 
 class ByName(NamedTuple):
-    """A field of a request that names a directory in which it uses a name. `existing`: the field with that name, if the request
-    may act on an inode that has it already."""
+    """A field of a request that holds the directory of a name that the request uses.
+
+    If the request may act on an inode that already has the name, `existing` is the field that holds the name.
+    """
 
     field: str
     may: May
@@ -85,17 +89,17 @@ class ByName(NamedTuple):
 
 
 class Leased(enum.Enum):
-    """Who serves a request if a mount has leased the inodes that it uses."""
+    """Where a request is served if its mount has leased the inodes that it uses."""
 
-    HOLDER = enum.auto()  # the mount itself. Its changes go into the journal
-    SERVICE = enum.auto()  # the service, after the journal. For a change, the mount hands the inodes over
-    NEUTRAL = enum.auto()  # the service, after the journal. The change leaves the inodes as they are
-    UNRELATED = enum.auto()  # the service, which recalls no lease. A change follows the journal
-    OVERTAKES = enum.auto()  # the same, but the change does not follow the journal
+    HOLDER = enum.auto()  # in the mount itself, which appends changes to its journal
+    SERVICE = enum.auto()  # at the service, after the journal is sent; for a change, the mount hands the inodes over
+    NEUTRAL = enum.auto()  # at the service, after the journal is sent; the change does not modify the inodes
+    UNRELATED = enum.auto()  # at the service, without recalling a lease; a change is ordered after the journal
+    OVERTAKES = enum.auto()  # like UNRELATED, but a change may overtake the journal
 
 
 class Retry(enum.Enum):
-    """Whether a request moves on to a new session when its own has ended."""
+    """Whether a request is retried in a new session after its original session has closed or expired."""
 
     ALWAYS = enum.auto()  # it is safe to repeat
     IF_UNSENT = enum.auto()
@@ -114,13 +118,17 @@ class Depends(enum.Enum):
     """What the answer to a read depends on."""
 
     INODE = enum.auto()  # the inode that it names, and its entries: a proxy answers under a shared lease
-    STATE = enum.auto()  # anything that a mirror has too
+    STATE = enum.auto()  # any part of the state, so a mirror can answer too
     LEADER = enum.auto()  # tables that only the leader of the source has
 
 
 class ReadFacts(NamedTuple):
-    """A request that is not logged. `grant`: the least mode. `uses`: in the order in which the guard checks them. `timed`: a
-    program waits for it, and its duration tells the service's speed."""
+    """The facts of a read, which is a request that is not logged.
+
+    - `grant`: the lowest grant mode that allows the request.
+    - `uses`: the fields that hold inodes, in the order in which the guard checks them.
+    - `timed`: a program waits for the request, and its latency reflects the speed of the service.
+    """
 
     does: Does
     grant: Mode
@@ -132,7 +140,7 @@ class ReadFacts(NamedTuple):
 
 
 class Sent(NamedTuple):
-    """The further facts of an operation that clients send. See ReadFacts."""
+    """The additional facts of an operation that clients send. ReadFacts describes the fields."""
 
     grant: Mode
     uses: tuple[ByNumber | ByName, ...]
@@ -143,7 +151,10 @@ class Sent(NamedTuple):
 
 
 class Declaration(NamedTuple):
-    """An operation. It names its functions, so that a mount can know all operations and load the rules of only a few."""
+    """The facts of an operation.
+
+    Functions are given by name, so that a mount can know all operations while importing the rules of only a few.
+    """
 
     kind: str  # its field in a Request (protos/meta.proto) if clients send it, otherwise in an Item (protos/raft.proto)
     rules: str  # a function `(txn, ctx, op) -> Result`, by its path below keelfs.core
@@ -158,27 +169,27 @@ class Declaration(NamedTuple):
 
 
 class Op:
-    """The values of an operation."""
+    """The base class of all operations. An instance holds the arguments of one operation."""
 
     __slots__ = ()
     declared: ClassVar[Declaration]
 
     def __repr__(self: Any) -> str:
         """Format like a dataclass. Generating this for each operation would slow down the start of every mount."""
-        shown = [f"{one.name}={getattr(self, one.name)!r}" for one in fields(self) if one.repr]
-        return f"{type(self).__name__}({', '.join(shown)})"
+        parts = [f"{op_field.name}={getattr(self, op_field.name)!r}" for op_field in fields(self) if op_field.repr]
+        return f"{type(self).__name__}({', '.join(parts)})"
 
 
 _T = TypeVar("_T")
 _Op = TypeVar("_Op", bound=Op)
 
-#: By kind. Complete once entry.py is imported, so read it through operations.py.
+#: The operation classes by kind. It is complete only after entry.py is imported, so read it through operations.py.
 DECLARED: Final[dict[str, type[Op]]] = {}
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def value(cls: type[_T]) -> type[_T]:
-    """Make a frozen dataclass for the type checker. Nothing enforces that at run time, which makes it three times as fast."""
+    """Make a dataclass that is frozen only for the type checker, which is three times as fast as a really frozen one."""
     return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
@@ -203,7 +214,7 @@ def operation(
         # Rules that hold for all operations, such as those of snapshots and of the changelog, find the inodes by these names.
         assert sent is None or {use.field for use in sent.uses} <= {"ino", "ino2", "parent", "parent2"}, kind
         cls.declared = Declaration(kind, rules, does, disk, despite, visible, since, volume, sent, fallback)
-        DECLARED[kind] = made = dataclass(slots=True, unsafe_hash=True, repr=False)(cls)
-        return made
+        DECLARED[kind] = op_class = dataclass(slots=True, unsafe_hash=True, repr=False)(cls)
+        return op_class
 
     return declare

@@ -99,8 +99,8 @@ class Cred:
     gid: int
     groups: tuple[int, ...] = ()
     skip_checks: bool = False
-    barring: tuple[int, ...] = ()  # groups that give the caller nothing, but shut it out where they have less than others
-    limited: bool = False  # root has only its capabilities over owners and permissions, as in a container
+    barring: tuple[int, ...] = ()  # groups that grant no access, but deny it where they have fewer rights than others
+    limited: bool = False  # as in a container, root can only override ownership and permissions
 
 
 ROOT: Final = Cred(0, 0, skip_checks=True)
@@ -108,8 +108,11 @@ ROOT: Final = Cred(0, 0, skip_checks=True)
 
 @value
 class OwnerCheck:
-    """A mount's own check of a change that needs the inode's owner: the owner and the group on which its decision depends, and
-    whether the caller may not set or keep the setgid bit."""
+    """The outcome of a mount's local check of a change that only the inode's owner may make.
+
+    `uid` and `gid` are the owner and group on which the mount based its decision. `clears_setgid` is set if the caller may not
+    set or keep the setgid bit.
+    """
 
     uid: int | None = None
     gid: int | None = None
@@ -146,7 +149,7 @@ class MkDir(Op):
     umask: int
     cred: Cred
     ino: int = 0
-    claims: bool = False  # the session may get a lease on it (lock/claims.py)
+    claims: bool = False  # claim the new directory, so that the session can lease it (lock/claims.py)
 
 
 @operation("mknod", "ops.create.mknod", Does.MAKE_INODE | Does.ADD_NAME | Does.STEP, DiskUse.GROWS, Despite.NOTHING,
@@ -255,9 +258,9 @@ class NewSlice:
     off: int
     length: int
     data: bytes = b""  # inline data; empty = the slice is stored in objects
-    joins: bool = False  # an earlier commit of the session gave the slice an owner, and it still has one
-    digests: bytes = b""  # data/digests.py
-    storage_class: str = ""  # lifecycle/new_data.py
+    joins: bool = False  # the slice is a pack that this session has committed before, and it still has an owner
+    digests: bytes = b""  # the block digests (data/digests.py)
+    storage_class: str = ""  # see lifecycle/new_data.py
 
 
 @operation("commit_slices", "ops.commit_slices.apply", Does.WRITE | Does.RESIZE | Does.ADD_SLICES, DiskUse.GROWS,
@@ -280,8 +283,11 @@ class CommitSlices(Op):
     sent=Sent(Mode.READ_WRITE, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE,
         timed=True))  # fmt: skip
 class CreateFile(Op):
-    """Create a finished file, and do not open it. `uid`, `gid`, `chmod`: None leaves what the create gave it. `data`: the whole
-    contents. `spills` and `kill_priv` are as in CommitSlices."""
+    """Create a file together with its contents and attributes, without opening it.
+
+    `data` is the whole contents. `uid`, `gid` and `chmod` override the new file's owner, group and mode unless they are None.
+    `spills` and `kill_priv` are as in CommitSlices.
+    """
 
     parent: Ino
     name: bytes
@@ -300,30 +306,33 @@ class CreateFile(Op):
     kill_priv: bool = False
 
 
-#: The steps of one Run.
+#: The maximum number of steps in a Run.
 STEPS_MAX: Final = 256
-#: Their work, in levels of directories that they pass. A group of the caller, or a byte of an ACL, counts as two.
+#: The maximum work of a Run, measured in directory levels traversed. Each group of the caller and each byte of an ACL counts as
+#: two levels.
 RUN_WORK_MAX: Final = 1 << 17
 
 
 @operation("run", "ops.run.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume=None,
     sent=Sent(Mode.READ_WRITE, (), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE, timed=True))  # fmt: skip
 class Run(Op):
-    """Apply operations that declare Does.STEP, all or none. Each stays in one directory. `times_ns`: of each, as Item.at_ns.
+    """Apply several operations that declare Does.STEP atomically. Each step is confined to one directory.
 
-    A run declares nothing that its steps do. The server checks and observes each step as a change of its own."""
+    `times_ns` holds the time of each step, like Item.at_ns. A run does not declare the effects of its steps, because the server
+    checks and observes each step as a separate change.
+    """
 
     steps: tuple[Op, ...]
     times_ns: tuple[int, ...]
 
 
 def steps_of(op: Op) -> tuple[Op, ...]:
-    """The steps of a run. Any other operation is its own only step."""
+    """Return the steps of a run, or a tuple of just `op` for any other operation."""
     return op.steps if type(op) is Run else (op,)
 
 
 def change_count(op: Op) -> int:
-    """How many changes an operation counts as when its client is paced: one for each step, and at least one."""
+    """Return how many changes an operation counts as for rate limiting: one per step, and at least one."""
     return max(len(op.steps), 1) if type(op) is Run else 1
 
 
@@ -366,7 +375,7 @@ class AllocateIds(Op):
     volume="of_slices",
     sent=Sent(Mode.READ_WRITE, (), Leased.OVERTAKES, Retry.NEVER, Successor.DROP, timed=False))  # fmt: skip
 class FinishDeletes(Op):
-    """The objects of these slices are deleted: remove the slices from the delete queue."""
+    """Remove slices from the delete queue after their objects have been deleted."""
 
     slices: tuple[int, ...]
 
@@ -438,7 +447,7 @@ class CompactChunk(Op):
     slice: int
     ranges: tuple[tuple[int, int], ...]  # position in the chunk and length, ascending
     digest: bytes
-    digests: bytes = b""  # of the new slice
+    digests: bytes = b""  # the block digests of the new slice
     fills: bool = False  # the ranges may have holes and zeros
 
 
@@ -451,7 +460,7 @@ class Repack(Op):
     size: int
     copies: tuple[CopiedRange, ...]
     chunks: tuple[tuple[Ino, int], ...]
-    digests: bytes = b""  # of the new slice
+    digests: bytes = b""  # the block digests of the new slice
 
 
 @operation("tmpfile", "ops.create.tmp_file", Does.MAKE_INODE | Does.ORPHAN | Does.OPEN, DiskUse.GROWS, Despite.NOTHING,
@@ -507,21 +516,25 @@ class Clone(Op):
     sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE,
         timed=True))  # fmt: skip
 class CreateSnapshot(Op):
-    """Snapshot a directory. `path`: from the volume's root, with a leading "/". It is only recorded, and only if correct."""
+    """Create a snapshot of a directory.
+
+    `path` is the directory's path from the volume's root, with a leading "/". It is informational, and is recorded only if it
+    is correct.
+    """
 
     ino: Ino
     name: bytes
     cred: Cred
     path: bytes = b""
-    scope: int = 0  # snapshots/catalog.py
-    period: str = ""  # of the schedule that asks for it
+    scope: int = 0  # see snapshots/catalog.py
+    period: str = ""  # the schedule's period, if a schedule requests the snapshot
 
 
 @operation("delete_snapshot", "ops.snapshot.delete", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="stated",
     sent=Sent(Mode.READ_WRITE, (), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True))  # fmt: skip
 class DeleteSnapshot(Op):
-    volume: int  # a session's own applies instead
+    volume: int  # ignored for a session, which uses its own volume
     number: int
     cred: Cred
 
@@ -530,9 +543,9 @@ class DeleteSnapshot(Op):
     volume="stated",
     sent=Sent(Mode.READ_WRITE, (), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True))  # fmt: skip
 class HoldSnapshot(Op):
-    """Protect a snapshot from deletion under the name `hold`, or end that."""
+    """Add the hold named `hold`, which protects a snapshot from deletion, or release it."""
 
-    volume: int  # a session's own applies instead
+    volume: int  # ignored for a session, which uses its own volume
     number: int
     hold: str
     release: bool
@@ -544,9 +557,9 @@ class HoldSnapshot(Op):
     sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE,
         timed=True))  # fmt: skip
 class ScheduleSnapshots(Op):
-    """Replace a directory's schedule: how many snapshots of each period are kept. All 0: remove it."""
+    """Set how many snapshots of each period a directory keeps. If all counts are 0, remove its schedule."""
 
-    volume: int  # a session's own applies instead
+    volume: int  # ignored for a session, which uses its own volume
     ino: Ino
     hourly: int
     daily: int
@@ -586,7 +599,7 @@ class SetVolume(Op):
 
     @property
     def changes_rules(self) -> bool:
-        """Whether this changes what mounts need to know to execute operations themselves."""
+        """Whether this changes a setting that mounts need in order to apply operations locally."""
         rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes", "sources", "write_classes"}
         return not rules.isdisjoint(json.loads(self.settings_json))
 
@@ -594,8 +607,10 @@ class SetVolume(Op):
 @operation("set_quota", "ops.set_quota.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="stated", sent=None)  # fmt: skip
 class SetQuota(Op):
-    """Set the limits of a directory, user or group. `limits` None restores the default; a directory has no limits by
-    default."""
+    """Set the limits of a directory, user or group.
+
+    If `limits` is None, restore the default. A directory has no limits by default.
+    """
 
     volume: int
     kind: int  # QUOTA_*
@@ -631,16 +646,19 @@ class RemoveTree(Op):
     name: bytes
     skip_trash: bool
     cred: Cred
-    split: bool = False  # it is part of a tree in the trash, and becomes an entry of its own
+    split: bool = False  # the target is inside a tree in the trash, and becomes a separate trash entry
 
 
 @operation("sweep", "ops.sweep.apply", Does.ORPHAN, DiskUse.SAVES, Despite.FENCE, visible=True, since=0, volume="stated",
     sent=None)  # fmt: skip
 class Sweep(Op):
-    """Remove what is left of removed trees, and the hours of the trash that have expired, about `limit` inodes at a time. Open
-    inodes stay as orphans: those in `held`, which is what the leader knew at the version `since`, and all inodes created
-    later. If there are too many to list, all inodes stay (`spare_all`). If there are `victims`, the step evicts these entries
-    of the trash and does nothing else."""
+    """Free about `limit` inodes of removed trees and of expired hour directories in the trash.
+
+    Inodes that may be open become orphans instead. These are the inodes in `held`, which were open at the version `since`, and
+    all inodes created later. If too many are open to list them, `spare_all` treats every inode as open.
+
+    If `victims` is not empty, the operation only evicts these trash entries.
+    """
 
     volume: int
     limit: int
@@ -653,8 +671,11 @@ class Sweep(Op):
 @operation("reap", "ops.reap.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0, volume="of_inodes",
     sent=None)  # fmt: skip
 class Reap(Op):
-    """Remove orphans that, as the leader knows, no session has open. An orphan with more than `chunk_limit` chunks loses that
-    many and stays. An inode that has a name again, or is gone, is skipped."""
+    """Free orphans that the leader knows to be closed in all sessions.
+
+    Of an orphan with more than `chunk_limit` chunks, only that many chunks are freed. An inode that has a name again, or no
+    longer exists, is skipped.
+    """
 
     inodes: tuple[Ino, ...]
     chunk_limit: int
@@ -668,8 +689,8 @@ class MirrorRecord(Op):
     previous: int
     digest: bytes
     payload: bytes
-    entry: Entry  # without items: its volume is not mirrored here, and neither are those of the entries after `previous`
-    counters: tuple[int, ...] = ()  # their values before the entry (volumes.py), if it was `switched`
+    entry: Entry  # has no items if no source entry after `previous`, up to this one, concerns a mirrored volume
+    counters: tuple[int, ...] = ()  # the source's counters before the entry (volumes.py), if `entry.switched` is set
 
 
 @operation("turn_mirror", "machine.turn_mirror", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
@@ -701,7 +722,7 @@ class BeginLoad(Op):
 @operation("load_nodes", "ops.load_nodes.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
     volume="stated", sent=None)  # fmt: skip
 class LoadNodes(Op):
-    """Batch number `batch` of a dump. `encoded` is the encoded form of `nodes`, which the log keeps."""
+    """Load batch number `batch` of a dump. `encoded` is the encoded form of `nodes`, which the log stores."""
 
     volume: int
     batch: int
@@ -723,7 +744,7 @@ class FinishLoad(Op):
 @operation("grow_clone", "ops.grow_clone.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
     volume="stated", sent=None)  # fmt: skip
 class GrowClone(Op):
-    """A step of the copy for the Clone with this `session` and `seq`."""
+    """Add inodes and contents to the unfinished copy for the Clone with this `session` and `seq`."""
 
     session: int
     seq: int
@@ -736,7 +757,7 @@ class GrowClone(Op):
 @operation("recharge", "ops.recharge.apply", Does.RESIZE, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
     volume="of_ino", sent=None)  # fmt: skip
 class Recharge(Op):
-    """Charge the next directories that hold names of a file for its current size."""
+    """Charge the next batch of directories in a hard-linked file's backlog for the file's current size."""
 
     ino: Ino
 
@@ -751,25 +772,31 @@ class DropClone(Op):
 
 
 class Item(NamedTuple):
-    """An operation and its sender. session 0 is the service itself; seq 0 is not deduplicated. `at_ns`: when the client
-    executed it under a lease, and answered its caller; 0 = it waits for the result."""
+    """An operation and its sender.
+
+    Session 0 is the service itself. An item with seq 0 is not deduplicated. `at_ns` is the time at which the client applied the
+    operation under a lease and answered its caller, or 0 if the client waits for the result.
+    """
 
     session: int
     seq: int
     acked_seq: int
     op: Op
     at_ns: int = 0
-    identity: str = ""  # who asked the service for it, on the admin port
-    after: int = 0  # the seq of an item with `at_ns` that this one builds on
-    is_late: bool = False  # the lease or the session under which the mount has accepted it may have ended since
+    identity: str = ""  # the identity that requested the operation on the admin port
+    after: int = 0  # the seq of a journaled item that this item depends on
+    is_late: bool = False  # the lease or session under which the mount accepted the change may have expired since
     seen: int = 0  # the version up to which the mount knew the files (data/late_writes.py)
-    is_step: bool = False  # only for observers: it is a step of the Run that follows
-    ticket: bytes = b""  # makes it take effect once across sessions (receipts.py)
+    is_step: bool = False  # set only for observers: the item is a step of the Run that follows
+    ticket: bytes = b""  # deduplicates the operation across sessions (receipts.py)
 
 
 class Entry(NamedTuple):
-    """The content of one log index. `now_ns`: the steady time. `wall_ns`: the time of day; 0: the same. All items belong to
-    `volume`, or to none (volumes.CLUSTER). `switched`: the previous entry was of another volume, or of an unknown one."""
+    """One entry of the log.
+
+    `now_ns` is the steady time. `wall_ns` is the time of day, or 0 if it equals the steady time. All items belong to `volume`,
+    or to no volume (volumes.CLUSTER). `switched` is set if the previous entry's volume is different or unknown.
+    """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     now_ns: int

@@ -18,8 +18,8 @@ class CorruptState(Exception):
     """The stored state breaks an invariant or cannot be decoded."""
 
 
-#: Exceptions that bugs and damage raise on all replicas alike. Errors of the machine (disk, memory, stack depth) are not
-#: included, because they may occur on one replica only.
+#: Exceptions that bugs and damage raise on all replicas alike. Errors of the host (disk, memory, stack depth) are not included,
+#: because they may occur on one replica only.
 DETERMINISTIC: Final = (
     CorruptState,
     LookupError,

@@ -101,7 +101,7 @@ TABLE: Final = (
         LINK, "names of a file in a directory", "ino u64, parent u64", "count u32, bytes charged u64; only while nlink > 1"
     ),
     KeyKind(BACKLOG, "file with directories to recharge", "ino u64", "last directory done u64, whether a round follows u8"),
-    KeyKind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
+    KeyKind(ORPHAN, "orphan", "ino u64", "version u8, its former ancestors; nlink is 0"),
     KeyKind(DELETE_QUEUE, "delete queue", "slice u64", "size, volume, time queued"),
     KeyKind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
     KeyKind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
@@ -127,38 +127,38 @@ TABLE: Final = (
         "bytes, inodes; capacity bytes, inodes; inline bytes; whether ACLs are on; days of the trash; "
         "the lowest new slice (0 until a move to another store)",
     ),
-    KeyKind(ACL, "access control list", "number u64", "version u8, volume u32, uses u64, the list as its attribute has it"),
+    KeyKind(ACL, "access control list", "number u64", "version u8, volume u32, uses u64, the ACL in xattr format"),
     KeyKind(ACL_NUMBER, "access control list by value", "SHA-256 of volume u32 and list", "number u64"),
-    KeyKind(COUNTER, "counter", "one byte", "the next number to give, u64"),
+    KeyKind(COUNTER, "counter", "one byte", "the next number to assign, u64"),
     KeyKind(
         META,
         "about the state itself",
         "name",
-        "the format of the state; the time of the last entry, ns; of a mirror, whose and how far; who replaced whom",
+        "the format of the state; the time of the last entry, ns; a mirror's source and position; epoch and fence",
     ),
-    KeyKind(LOCKS, "locks of an inode", "ino u64, kind u8", "who holds which ranges, who waits in which order"),
+    KeyKind(LOCKS, "locks of an inode", "ino u64, kind u8", "the held locks, and the waiting requests in order"),
     KeyKind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
     KeyKind(LOCK_WAIT, "wait for a lock", "session u64, seq u64", "ino u64, kind u8, owner u64"),
     KeyKind(LOCK_COUNT, "locks of a session", "session u64", "how many it holds or waits for, u64; absent = none"),
     KeyKind(
         TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; last move; limits"
     ),
-    KeyKind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
+    KeyKind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as for a directory, parent 0"),
     KeyKind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
-    KeyKind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
+    KeyKind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers reserved, next node and batch, origins"),
     KeyKind(
         SLICE_ALLOCATION, "slice numbers allocated to a session", "session u64", "pairs of first and last, u64 each, ascending"
     ),
     KeyKind(
         SLICE_USES, "slice numbers that a session has used", "last slice of a page u64", "session u64, 256 bits, open packs"
     ),
-    KeyKind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; how far"),
-    KeyKind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
+    KeyKind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; progress"),
+    KeyKind(CLONE, "unfinished clone", "session u64, seq u64", "volume, first ino, numbers reserved, numbers used"),
     KeyKind(
         MIRRORED_BY,
         "position of a mirror",
         "its cluster's id",
-        "index and time up to which it has everything, when reported, where, what it holds",
+        "index and time up to which it is complete, time of the report, address, what it holds",
     ),
     KeyKind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
     KeyKind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),
@@ -229,7 +229,7 @@ FENCE: Final = b"Mfence"  # the cluster that has replaced this one
 OWN_GROUP: Final = b"Mgroup"  # the number of this Raft group, if the cluster has several (cluster/catalog.py)
 BACKUPS: Final = b"Mbackups"  # where the cluster's backups go, and their key (cluster/backups.py)
 REHEARSAL: Final = b"Mrehearsal"  # the result of the last rehearsal of a restore
-AHEAD: Final = b"Mahead"  # how far versions are ahead of the log, since a volume came from a group with higher ones
+AHEAD: Final = b"Mahead"  # how far versions are ahead of the log index, after a move from a group with higher versions
 
 MOVES: Final = MOVE + b"v"
 RECEIVED: Final = MOVE + b"k"
@@ -240,99 +240,99 @@ GROUP: Final = b"g"
 
 U64_MAX: Final = 2**64 - 1
 
-_ONE: Final = struct.Struct(">cQ").pack
-_TWO: Final = struct.Struct(">cQQ").pack
+_KEY_U64: Final = struct.Struct(">cQ").pack
+_KEY_U64_U64: Final = struct.Struct(">cQQ").pack
 _CHUNK: Final = struct.Struct(">cQI").pack
 _VOLUME: Final = struct.Struct(">cI").pack
 _LOCKS: Final = struct.Struct(">cQB").pack
 _LOCKED_BY: Final = struct.Struct(">cQQB").pack
 _OWNER: Final = struct.Struct(">cIcI").pack
-_LIMITED: Final = struct.Struct(">cIQ").pack
+_VOLUME_U64: Final = struct.Struct(">cIQ").pack
 _SLOT: Final = struct.Struct(">cIH").pack
 _AGES: Final = struct.Struct(">cIQB").pack
 _U64: Final = struct.Struct(">Q")
 _U32: Final = struct.Struct(">I")
 
-# Each makes a key from the numbers that TABLE lists. A name in the plural makes the prefix of all keys of an inode, session or
-# volume.
-inode: Final = partial(_ONE, INODE)
-dentries: Final = partial(_ONE, DENTRY)
-listing: Final = partial(_TWO, LISTING)
-listings: Final = partial(_ONE, LISTING)
+# Each of these functions builds a key from the numbers that TABLE lists. A function with a plural name builds the prefix of all
+# such keys of an inode, session or volume.
+inode: Final = partial(_KEY_U64, INODE)
+dentries: Final = partial(_KEY_U64, DENTRY)
+listing: Final = partial(_KEY_U64_U64, LISTING)
+listings: Final = partial(_KEY_U64, LISTING)
 chunk: Final = partial(_CHUNK, CHUNK)
-chunks: Final = partial(_ONE, CHUNK)
-inline: Final = partial(_ONE, INLINE)
-xattrs: Final = partial(_ONE, XATTR)
-symlink: Final = partial(_ONE, SYMLINK)
-link: Final = partial(_TWO, LINK)
-links: Final = partial(_ONE, LINK)
-backlog: Final = partial(_ONE, BACKLOG)
-orphan: Final = partial(_ONE, ORPHAN)
-pending_deletion: Final = partial(_ONE, DELETE_QUEUE)
-slice_refs: Final = partial(_ONE, SLICE_REFS)
-digests: Final = partial(_ONE, DIGESTS)
-slice_class: Final = partial(_ONE, SLICE_CLASS)
-class_change: Final = partial(_LIMITED, CLASS_CHANGE)
+chunks: Final = partial(_KEY_U64, CHUNK)
+inline: Final = partial(_KEY_U64, INLINE)
+xattrs: Final = partial(_KEY_U64, XATTR)
+symlink: Final = partial(_KEY_U64, SYMLINK)
+link: Final = partial(_KEY_U64_U64, LINK)
+links: Final = partial(_KEY_U64, LINK)
+backlog: Final = partial(_KEY_U64, BACKLOG)
+orphan: Final = partial(_KEY_U64, ORPHAN)
+pending_deletion: Final = partial(_KEY_U64, DELETE_QUEUE)
+slice_refs: Final = partial(_KEY_U64, SLICE_REFS)
+digests: Final = partial(_KEY_U64, DIGESTS)
+slice_class: Final = partial(_KEY_U64, SLICE_CLASS)
+class_change: Final = partial(_VOLUME_U64, CLASS_CHANGE)
 class_changes: Final = partial(_VOLUME, CLASS_CHANGE)
-session: Final = partial(_ONE, SESSION)
-session_acked: Final = partial(_ONE, SESSION_ACKED)
-result: Final = partial(_TWO, RESULT)
-results: Final = partial(_ONE, RESULT)
-late_writes: Final = partial(_TWO, LATE_WRITES)
-all_late_writes: Final = partial(_ONE, LATE_WRITES)
-claim: Final = partial(_TWO, CLAIM)
-claims: Final = partial(_ONE, CLAIM)
-inode_allocation: Final = partial(_ONE, INODE_ALLOCATION)
-slice_allocation: Final = partial(_ONE, SLICE_ALLOCATION)
-slice_uses: Final = partial(_ONE, SLICE_USES)
+session: Final = partial(_KEY_U64, SESSION)
+session_acked: Final = partial(_KEY_U64, SESSION_ACKED)
+result: Final = partial(_KEY_U64_U64, RESULT)
+results: Final = partial(_KEY_U64, RESULT)
+late_writes: Final = partial(_KEY_U64_U64, LATE_WRITES)
+all_late_writes: Final = partial(_KEY_U64, LATE_WRITES)
+claim: Final = partial(_KEY_U64_U64, CLAIM)
+claims: Final = partial(_KEY_U64, CLAIM)
+inode_allocation: Final = partial(_KEY_U64, INODE_ALLOCATION)
+slice_allocation: Final = partial(_KEY_U64, SLICE_ALLOCATION)
+slice_uses: Final = partial(_KEY_U64, SLICE_USES)
 volume: Final = partial(_VOLUME, VOLUME)
 ledger: Final = partial(_VOLUME, LEDGER)
 load: Final = partial(_VOLUME, LOAD)
 quarantine: Final = partial(_VOLUME, QUARANTINE)
 move: Final = partial(struct.Struct(">2sI").pack, MOVES)
-acl: Final = partial(_ONE, ACL)
+acl: Final = partial(_KEY_U64, ACL)
 locks: Final = partial(_LOCKS, LOCKS)
 locked_by: Final = partial(_LOCKED_BY, LOCKED_BY)
-locked_bys: Final = partial(_ONE, LOCKED_BY)
-lock_count: Final = partial(_ONE, LOCK_COUNT)
-lock_wait: Final = partial(_TWO, LOCK_WAIT)
-lock_waits: Final = partial(_ONE, LOCK_WAIT)
-tree: Final = partial(_ONE, TREE)
+locked_bys: Final = partial(_KEY_U64, LOCKED_BY)
+lock_count: Final = partial(_KEY_U64, LOCK_COUNT)
+lock_wait: Final = partial(_KEY_U64_U64, LOCK_WAIT)
+lock_waits: Final = partial(_KEY_U64, LOCK_WAIT)
+tree: Final = partial(_KEY_U64, TREE)
 owner: Final = partial(_OWNER, OWNER)
 owners: Final = partial(_VOLUME, OWNER)
-limited: Final = partial(_LIMITED, LIMITED)
+limited: Final = partial(_VOLUME_U64, LIMITED)
 limiteds: Final = partial(_VOLUME, LIMITED)
-detached: Final = partial(_LIMITED, TRASH)
-detacheds: Final = partial(_VOLUME, TRASH)  # the trash itself is the first of them
-clone: Final = partial(_TWO, CLONE)
-removal: Final = partial(_ONE, REMOVAL)
+detached: Final = partial(_VOLUME_U64, TRASH)
+detacheds: Final = partial(_VOLUME, TRASH)  # the first key with this prefix is that of the trash itself
+clone: Final = partial(_KEY_U64_U64, CLONE)
+removal: Final = partial(_KEY_U64, REMOVAL)
 snapshot: Final = partial(_SLOT, SNAPSHOT)
 snapshots: Final = partial(_VOLUME, SNAPSHOT)
 snapshot_ages: Final = partial(_AGES, SNAPSHOT_AGE)
-snapshot_head: Final = partial(_LIMITED, SNAPSHOT_HEAD)
-snapshot_space: Final = partial(_LIMITED, SNAPSHOT_SPACE)
-deleted_snapshot: Final = partial(_LIMITED, DELETED_SNAPSHOT)
+snapshot_head: Final = partial(_VOLUME_U64, SNAPSHOT_HEAD)
+snapshot_space: Final = partial(_VOLUME_U64, SNAPSHOT_SPACE)
+deleted_snapshot: Final = partial(_VOLUME_U64, DELETED_SNAPSHOT)
 deleted_snapshots: Final = partial(_VOLUME, DELETED_SNAPSHOT)
-history: Final = partial(_ONE, HISTORY)
-changes: Final = partial(_ONE, CHANGED)
-schedule: Final = partial(_LIMITED, SCHEDULE)
+history: Final = partial(_KEY_U64, HISTORY)
+changes: Final = partial(_KEY_U64, CHANGED)
+schedule: Final = partial(_VOLUME_U64, SCHEDULE)
 schedules: Final = partial(_VOLUME, SCHEDULE)
-policy: Final = partial(_LIMITED, POLICY)
+policy: Final = partial(_VOLUME_U64, POLICY)
 policies: Final = partial(_VOLUME, POLICY)
 junctions: Final = partial(_VOLUME, JUNCTION)
-use_page: Final = partial(_LIMITED, USE_PAGE)
+use_page: Final = partial(_VOLUME_U64, USE_PAGE)
 clock_steps: Final = partial(_VOLUME, CLOCK_STEPS)
 receipt_generation: Final = partial(_VOLUME, RECEIPT_GENERATION)
-receipts: Final = partial(_LIMITED, RECEIPT)  # of one generation
+receipts: Final = partial(_VOLUME_U64, RECEIPT)  # the receipts of one generation
 all_receipts: Final = partial(_VOLUME, RECEIPT)
 
 
 def dentry(parent: int, name: bytes) -> bytes:
-    return _ONE(DENTRY, parent) + name
+    return _KEY_U64(DENTRY, parent) + name
 
 
 def xattr(ino: int, name: bytes) -> bytes:
-    return _ONE(XATTR, ino) + name
+    return _KEY_U64(XATTR, ino) + name
 
 
 def volume_name(name: str) -> bytes:
@@ -348,12 +348,12 @@ def acl_number(digest: bytes) -> bytes:
 
 
 def received(volume: int) -> bytes:
-    """The prefix of the keys that note what the target of a move has received."""
+    """Return the prefix under which the target of a move records the keys that it has received."""
     return RECEIVED + _U32.pack(volume)
 
 
 def trash(volume: int) -> bytes:
-    return _LIMITED(TRASH, volume, 0)
+    return _VOLUME_U64(TRASH, volume, 0)
 
 
 def budget(account: bytes) -> bytes:
@@ -389,44 +389,47 @@ def place(name: str) -> bytes:
 
 
 def snapshot_name(volume: int, directory: int, name: bytes) -> bytes:
-    return _LIMITED(SNAPSHOT_NAME, volume, directory) + name
+    return _VOLUME_U64(SNAPSHOT_NAME, volume, directory) + name
 
 
 def snapshot_age(volume: int, directory: int, scope: int, number: int) -> bytes:
-    """The key that lists a snapshot by age. The newest comes first, because scans only go forwards."""
+    """Return the key that indexes a snapshot by age. The newest sorts first, because scans only go forward."""
     return _AGES(SNAPSHOT_AGE, volume, directory, scope) + _U64.pack(U64_MAX - number)
 
 
 def versions_of_all(prefix: bytes) -> bytes:
-    """The prefix of the versions of all keys with a prefix, which includes their inode. They are in the order of their keys."""
+    """Return the prefix of the saved versions of all keys that start with `prefix`.
+
+    `prefix` must include the inode number. The saved versions sort in the order of their live keys.
+    """
     return VERSION + prefix[1:9] + prefix[:1] + prefix[9:]
 
 
 def versions(key: bytes) -> bytes:
-    """The prefix of a key's saved versions. A NUL ends the key, since no name contains one."""
+    """Return the prefix of a key's saved versions. A NUL terminates the key, since no name contains one."""
     return versions_of_all(key) + b"\0"
 
 
 def version(key: bytes, number: int) -> bytes:
-    return b"".join((VERSION, key[1:9], key[:1], key[9:], b"\0", _U64.pack(number)))  # `versions`, without two calls
+    return b"".join((VERSION, key[1:9], key[:1], key[9:], b"\0", _U64.pack(number)))  # inlines `versions` for speed
 
 
 def of_version(key: bytes) -> tuple[bytes, int]:
-    """The arguments of `version`."""
+    """Split the key of a saved version into the live key and the snapshot number. This is the inverse of `version`."""
     return key[9:10] + key[1:9] + key[10:-9], number_at(key, len(key) - 8)
 
 
 def changed(number: int, key: bytes) -> bytes:
-    return _ONE(CHANGED, number) + key
+    return _KEY_U64(CHANGED, number) + key
 
 
 def vague(volume: int) -> int:
-    """The snapshot number for `changed` which means that the key may have changed after any snapshot of the volume."""
+    """Return the special snapshot number for `changed` that means "may have changed after any snapshot of the volume"."""
     return U64_MAX - volume
 
 
 def number_at(key: bytes, offset: int = 1) -> int:
-    """The u64 at `offset` of a key: 1 = what follows the prefix, 9 = the second number."""
+    """Return the u64 at `offset` of a key. The first number after the prefix is at 1, and the second at 9."""
     part = key[offset : offset + 8]
     if len(part) != 8:
         raise CorruptState(f"key {key!r} is too short")
@@ -435,7 +438,7 @@ def number_at(key: bytes, offset: int = 1) -> int:
 
 
 def short_at(key: bytes, offset: int) -> int:
-    """The u32 at `offset` of a key: 9 = a chunk's index, 1 = a volume's number."""
+    """Return the u32 at `offset` of a key, such as a volume's number at 1 or a chunk's index at 9."""
     part = key[offset : offset + 4]
     if len(part) != 4:
         raise CorruptState(f"key {key!r} is too short")

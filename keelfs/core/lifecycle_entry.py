@@ -1,4 +1,4 @@
-"""The operations for data that ages (lifecycle/). entry.py exports them."""
+"""The operations for policies and storage classes (lifecycle/). entry.py re-exports them."""
 
 from __future__ import annotations
 
@@ -25,21 +25,22 @@ class Expire(Op):
     rule: str
     path_cookies: tuple[int, ...]  # the cookies of the entries from the policy's directory down to this one
     newer: tuple[int, ...]  # for keep=N: the level on that path and the cookie of each entry that supersedes it
-    digest: bytes  # of the policy and all these entries, as the leader saw them
-    unit_parts: int = 0  # from here on: for a rule with keep=N (lifecycle/units.py)
-    next_cookies: tuple[int, ...] = ()  # of the unit's directory and the one above, when the leader read their links
+    digest: bytes  # a digest of the policy and all these entries, as the leader saw them
+    unit_parts: int = 0  # for keep=N: the number of parts of the unit (lifecycle/units.py)
+    # For keep=N: the next cookies of the unit's directory and its parent when the leader read their links.
+    next_cookies: tuple[int, ...] = ()
 
 
 @operation("change_classes", "ops.change_classes.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=False, since=0,
     volume="stated", sent=None)  # fmt: skip
 class ChangeClasses(Op):
-    """Begin or end the changes of slices to a storage class. With the class "", they are recalls."""
+    """Begin or finish moving slices to a storage class. An empty `storage_class` means a recall."""
 
     volume: int
     storage_class: str
     begun: tuple[int, ...] = ()
-    sizes: tuple[int, ...] = ()  # of each slice in `begun`
-    chunks: tuple[bytes, ...] = ()  # for each of them, the key of a live or saved chunk that holds it
+    sizes: tuple[int, ...] = ()  # the size of each slice in `begun`
+    chunks: tuple[bytes, ...] = ()  # for each slice in `begun`, the key of a live or saved chunk that holds it
     ended: tuple[int, ...] = ()
-    ended_classes: tuple[str, ...] = ()  # the class in which each slice in `ended` is now
-    dropped: tuple[int, ...] = ()  # their changes end without a new record
+    ended_classes: tuple[str, ...] = ()  # the class that each slice in `ended` now has
+    dropped: tuple[int, ...] = ()  # slices whose change is abandoned without recording a new class

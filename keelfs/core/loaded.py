@@ -8,14 +8,17 @@ from keelfs.core.model import Limits
 
 
 class LoadedChunk(NamedTuple):
-    """Extents in their stored form, without the version byte. `again`: slices that also occur in an earlier chunk of the
-    dump."""
+    """A chunk of a dumped file.
+
+    `extents` is in the stored form, without the version byte. `again` lists the slices that also occur in an earlier chunk of
+    the dump.
+    """
 
     number: int
     extents: bytes
     again: tuple[int, ...]
-    digests: tuple[tuple[int, bytes], ...] = ()  # slices and their digests
-    classes: tuple[tuple[int, str, int], ...] = ()  # slices, their storage classes, and since when
+    digests: tuple[tuple[int, bytes], ...] = ()  # (slice, block digests)
+    classes: tuple[tuple[int, str, int], ...] = ()  # (slice, storage class, time at which it entered the class)
 
 
 class LoadedNode(NamedTuple):
@@ -47,8 +50,10 @@ class LoadedNode(NamedTuple):
 
 
 class LoadedOwner(NamedTuple):
-    """The limits of a user or group, or with DEFAULT_ID (accounts.py) of new ones. `limits` None: the limits of new ones
-    apply."""
+    """The limits of a user or group, or the default limits if `number` is DEFAULT_ID (accounts.py).
+
+    If `limits` is None, the default limits apply.
+    """
 
     kind: int  # QUOTA_USER or QUOTA_GROUP
     number: int
@@ -56,8 +61,10 @@ class LoadedOwner(NamedTuple):
 
 
 class LoadOrigin(NamedTuple):
-    """Where the objects of a dump's slices are: below `prefix`, up to slice `last`. `owned`: the new volume may delete them.
-    `uuid` is that of the volume that wrote them."""
+    """The location of the objects of a dump's slices: they are below `prefix`, for slices up to `last`.
+
+    If `owned` is set, the new volume may delete the objects. `uuid` identifies the volume that wrote them.
+    """
 
     number: int
     prefix: str

@@ -5,13 +5,13 @@ Rules
  - Exactly once: the result of an item with seq > 0 is kept under (session, seq). If the item is sent again, it gets that result
    and is not applied again. `acked_seq` drops the results up to it; asking for a dropped one is EINVAL.
  - Of all items with the same `ticket`, at most one takes effect, even if they come from several sessions (receipts.py).
- - An item from a session that is not open (never was, closed, expired) is refused with ESTALE and leaves nothing at all. This
+ - An item from a session that is unknown, closed or expired is refused with ESTALE and writes nothing at all. This
    fences off expired clients.
  - An item with `at_ns` comes from a mount's journal. Later items build on it, and name it in `after`. If it has not taken
    effect, they are refused with ECANCELED, and the mount decides which of them to send again.
  - Once another cluster has replaced this one, operations that would change a file are refused with EROFS (succession.py). They
-   leave nothing either.
- - While a move has frozen a volume, its operations are refused with FROZEN and leave nothing (cluster/moves.py). So are all
+   store no result either.
+ - While a move has frozen a volume, its operations are refused with FROZEN and write nothing (cluster/moves.py). So are all
    operations while a switchover has paused the cluster.
  - An FsError becomes a Result. Any other exception is a bug or damage and leaves the entry half applied: the caller must roll
    back its writes before anything else happens. If the exception is one of DETERMINISTIC, `contain` then applies the entry
@@ -45,7 +45,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import RecordingBuffer
 
 _Fence = succession.Handover | None  # the cluster that has replaced this one
-_Times = tuple[int, int]  # of an entry: the steady time, and the time of day
+_Times = tuple[int, int]  # an entry's steady time and time of day
 
 
 class Operation(NamedTuple):
@@ -63,12 +63,13 @@ class Operation(NamedTuple):
 
 
 _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")
-#: No caller gets this result: the service has it send the operation again, here or to the volume's new group.
+#: Programs never see this result. The service makes the client resend the operation, to this Raft group or to the volume's new
+#: one.
 FROZEN: Final = Result(errno.EREMOTE, "the volume is moving to another Raft group or site; try again")
 
 #: Up to this many acknowledged results are deleted key by key; for more, a scan finds those that exist.
 _FORGET_ONE_BY_ONE: Final = 256
-#: One item deletes at most this many. The next ones delete the rest.
+#: One item deletes at most this many acknowledged results. Later items delete the rest.
 FORGET_MAX: Final = 4096
 
 
@@ -78,69 +79,81 @@ def apply(txn: WriteTxn, entry: Entry) -> list[Result]:
 
 
 def steps(txn: WriteTxn, entry: Entry) -> Iterable[Result | None]:
-    """Like `apply`, but an ordinary entry, or a mirror's, is applied item by item as its results are taken. Take them all. None
-    is no result, but a further place to pause: saving for snapshots may take much longer than the operation."""
+    """Apply an entry like `apply`, but lazily, so that the caller can pause between items.
+
+    An ordinary or mirrored entry is applied as its results are consumed, so the caller must exhaust the iterable. None is not a
+    result but an additional point at which to pause, because saving old values for snapshots may take much longer than the
+    operation itself.
+    """
     return _dispatch(txn, entry, succession.fence(txn))
 
 
 def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Result]:
-    """Apply an entry on which `apply` has raised one of DETERMINISTIC, after its writes were rolled back. Operations that fail
-    are refused with EIO, and their volume goes into quarantine. If the damage belongs to no volume, this raises the same
-    exception as `apply`, unless `unowned` allows refusing such operations too."""
+    """Apply an entry again after `apply` raised one of DETERMINISTIC and its writes were rolled back.
 
-    def together_or_singly(txn: WriteTxn, entry: Entry, fence: _Fence) -> list[Result]:
+    Operations that fail are refused with EIO, and their volume goes into quarantine. If the damage belongs to no volume, this
+    raises the same exception as `apply`, unless `unowned` allows refusing such operations too.
+    """
+
+    def apply_or_isolate(txn: WriteTxn, entry: Entry, fence: _Fence) -> list[Result]:
         buffer = RecordingBuffer(txn)
         try:
             results = _results(_dispatch(buffer, entry, fence))
         except DETERMINISTIC:
             if entry.volume == volumes.CLUSTER and not unowned:
                 raise
-            return _singly(txn, entry, fence, None)
+            return _apply_isolated(txn, entry, fence, None)
         buffer.replay()
         return results
 
     fence = succession.fence(txn)
-    if records := _records(entry):  # only some of the source's entries may have failed
+    if records := _mirror_records(entry):  # only some of the source's entries may have failed
         _tick(txn, entry)
-        return _results(mirror.follow(txn, records, together_or_singly))
+        return _results(mirror.follow(txn, records, apply_or_isolate))
     if entry.volume and moves.is_frozen(txn, entry.volume):
-        return _while_frozen(txn, entry)
-    return together_or_singly(txn, entry, fence)
+        return _apply_frozen(txn, entry)
+    return apply_or_isolate(txn, entry, fence)
 
 
 def _dispatch(txn: WriteTxn, entry: Entry, fence: _Fence) -> Iterable[Result | None]:
     """Apply an entry in one of four ways: as a mirror's records, to a frozen volume, to one in quarantine, or as usual."""
+    # A fence with `former_store` is the pause of a switchover.
     if fence is not None and fence.former_store and not mirror.ends_pause(entry):
         return [FROZEN] * len(entry.items)
-    if records := _records(entry):
+    if records := _mirror_records(entry):
         _tick(txn, entry)
         return mirror.follow(txn, records, _dispatch)
     if entry.volume and moves.is_frozen(txn, entry.volume):
-        return _while_frozen(txn, entry)
+        return _apply_frozen(txn, entry)
     if entry.volume and txn.get(keys.quarantine(entry.volume)) is not None:
-        return _singly(txn, entry, fence, quarantine.find(txn, entry.volume))
+        return _apply_isolated(txn, entry, fence, quarantine.find(txn, entry.volume))
     times = _tick(txn, entry)
     if entry.volume:
         clock.note(txn, entry.volume, *times)
-    return _together(txn, entry.index + succession.versions_ahead(txn), times, entry, fence, None)
+    return _apply_together(txn, entry.index + succession.versions_ahead(txn), times, entry, fence, None)
 
 
-def _together(
-    txn: WriteTxn, version: int, times: _Times, entry: Entry, fence: _Fence, held: quarantine.Quarantine | None
+def _apply_together(
+    txn: WriteTxn, version: int, times: _Times, entry: Entry, fence: _Fence, quarantined: quarantine.Quarantine | None
 ) -> Iterator[Result | None]:
-    """Apply the items with one accounting. Save after each what snapshots need, because queries may run between two."""
+    """Apply all items with one shared UsageAccounting.
+
+    Old values are saved for snapshots after each item. Otherwise a query between two items would see new values in a snapshot.
+    """
     preserver = preserving.Preserver(txn, entry.volume, version) if preserving.is_needed(txn, entry.volume) else None
     txn = preserver or txn
     accounting = UsageAccounting(txn, times[0])
     for item in entry.items:
-        if preserver is not None and type(item.op) is Repair:  # it would write the accounts of earlier items as its own
+        if preserver is not None and type(item.op) is Repair:
+            # Flush the accounts of earlier items first. Otherwise they would count as writes of the repair, whose old values
+            # are discarded below instead of being saved for snapshots.
             accounting.settle()
             yield from preserver.save()
         accounting.is_journaled = bool(item.at_ns)
-        refusal = None if fence is None and held is None else _refusal(item, fence, entry.volume, held)
+        refusal = None if fence is None and quarantined is None else _refusal(item, fence, entry.volume, quarantined)
         result = _apply_item(txn, version, times, accounting, item, refusal)
         if preserver is not None and type(item.op) is Repair:
-            preserver.discard()  # a repair mends the snapshots that share the damaged keys, too
+            preserver.discard()  # so that the repair also fixes the snapshots that share the damaged keys
         elif preserver is not None:
             yield from preserver.save()
         yield result
@@ -149,34 +162,42 @@ def _together(
         yield from preserver.save()
 
 
-def _singly(txn: WriteTxn, entry: Entry, fence: _Fence, held: quarantine.Quarantine | None) -> list[Result]:
-    """Apply each item to a buffer of its own, so that a failed one changes nothing. The first failure puts the volume into
-    quarantine. `held` is the quarantine that the volume is already in, if any."""
-    version, times, volume = entry.index + succession.versions_ahead(txn), _tick(txn, entry), entry.volume
+def _apply_isolated(txn: WriteTxn, entry: Entry, fence: _Fence, quarantined: quarantine.Quarantine | None) -> list[Result]:
+    """Apply each item to its own buffer, so that an item that fails changes nothing.
+
+    The first failure puts the volume into quarantine. `quarantined` is the volume's existing quarantine record, if any.
+    """
+    version = entry.index + succession.versions_ahead(txn)
+    times = _tick(txn, entry)
+    volume = entry.volume
     results = []
     for item in entry.items:
         try:
             buffer = RecordingBuffer(txn)
-            (result,) = _results(_together(buffer, version, times, entry._replace(items=(item,)), fence, held))
+            (result,) = _results(_apply_together(buffer, version, times, entry._replace(items=(item,)), fence, quarantined))
             buffer.replay()
             results.append(result)
         except DETERMINISTIC as error:
-            if held is None and volume not in (volumes.CLUSTER, volumes.NEW):
-                held = quarantine.Quarantine(entry.index, times[1], item.op.declared.kind)
-                txn.put(keys.quarantine(volume), quarantine.encode(held))
-            results.append(_give_up(txn, version, times, item, quarantine.describe_failure(item.op, error)))
+            if quarantined is None and volume not in (volumes.CLUSTER, volumes.NEW):
+                quarantined = quarantine.Quarantine(entry.index, times[1], item.op.declared.kind)
+                txn.put(keys.quarantine(volume), quarantine.encode(quarantined))
+            results.append(_failure_result(txn, version, times, item, quarantine.describe_failure(item.op, error)))
     return results
 
 
-def _while_frozen(txn: WriteTxn, entry: Entry) -> list[Result]:
-    """Apply only the operations of a move. The volume's keys may be incomplete, so snapshots and accounts do not follow."""
-    version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
+def _apply_frozen(txn: WriteTxn, entry: Entry) -> list[Result]:
+    """Apply the operations that are allowed during a move, and refuse the others with FROZEN.
+
+    Snapshots and accounts are not updated, because the volume's keys may be incomplete.
+    """
+    version = entry.index + succession.versions_ahead(txn)
+    times = _tick(txn, entry)
     ctx = Context(version, times[1], 0, volumes.CLUSTER, 0, UsageAccounting(txn, times[0]), *times)
     return [_run(txn, ctx, item.op) if OPS[type(item.op)].when_frozen else FROZEN for item in entry.items]
 
 
-def _records(entry: Entry) -> list[MirrorRecord] | None:
-    """The entry's operations, if all of them are records of a mirror's source."""
+def _mirror_records(entry: Entry) -> list[MirrorRecord] | None:
+    """Return the entry's operations if all of them are MirrorRecords, and None otherwise."""
     if not entry.items or type(entry.items[0].op) is not MirrorRecord:
         return None
     records = [item.op for item in entry.items if type(item.op) is MirrorRecord]
@@ -188,24 +209,24 @@ def _results(steps: Iterable[Result | None]) -> list[Result]:
 
 
 def _tick(txn: WriteTxn, entry: Entry) -> _Times:
-    """Advance the state's time to that of the entry."""
+    """Advance the state's steady time to the entry's, and return the steady time and the time of day."""
     now_ns = max(entry.now_ns, last_time(txn))
     txn.put(keys.TIME, codec.encode_counter(now_ns))
     return now_ns, entry.wall_ns or now_ns
 
 
-def _refusal(item: Item, fence: _Fence, volume: int, held: quarantine.Quarantine | None) -> Result | None:
-    """The refusal of an operation behind a fence, or on a volume in quarantine; None if it is allowed."""
+def _refusal(item: Item, fence: _Fence, volume: int, quarantined: quarantine.Quarantine | None) -> Result | None:
+    """Return EROFS if the fence or the volume's quarantine forbids the operation, and None if it is allowed."""
     operation = OPS[type(item.op)]
     if fence is not None and not operation.when_replaced:
         return Result(errno.EROFS, succession.text(fence))
-    if held is not None and not operation.in_quarantine:
-        return Result(errno.EROFS, quarantine.text(volume, held), damaged=True)
+    if quarantined is not None and not operation.in_quarantine:
+        return Result(errno.EROFS, quarantine.text(volume, quarantined), damaged=True)
     return None
 
 
-def _give_up(txn: WriteTxn, version: int, times: _Times, item: Item, reason: str) -> Result:
-    """The result of an item that has failed."""
+def _failure_result(txn: WriteTxn, version: int, times: _Times, item: Item, reason: str) -> Result:
+    """Return the result of an item that failed on damage: apply its fallback rules if it has any, or else return EIO."""
     fallback = OPS[type(item.op)].fallback
     if fallback is not None:
         return fallback(
@@ -218,13 +239,15 @@ def _give_up(txn: WriteTxn, version: int, times: _Times, item: Item, reason: str
 
 
 def volume_of(txn: ReadTxn, op: entry.Op) -> int:
-    """The volume that an operation of the service itself concerns (volumes.py)."""
+    """Return the volume of an operation that the service itself proposes (volumes.py)."""
     return OPS[type(op)].volume(txn, op)
 
 
 def last_time(txn: ReadTxn) -> int:
-    """The steady time of the last entry, in nanoseconds. 0 before the first entry, and if the value is damaged: the next entry
-    rewrites it."""
+    """Return the steady time of the last entry, in nanoseconds.
+
+    Returns 0 before the first entry, and also if the value is damaged, since the next entry overwrites it.
+    """
     value = txn.get(keys.TIME)
     try:
         return 0 if value is None else codec.decode_counter(value)
@@ -233,14 +256,13 @@ def last_time(txn: ReadTxn) -> int:
 
 
 def find_result(txn: ReadTxn, session: int, seq: int) -> Result | None:
-    """The stored result of an item that was already applied. With it, the service answers a repeated request without a log
-    entry."""
+    """Return the stored result of an applied item, or None. The service uses it to answer a retry without a log entry."""
     value = txn.get(keys.result(session, seq))
     return None if value is None else codec.decode_result(value)
 
 
 def require_format(txn: ReadTxn) -> None:
-    """Raise CorruptState if the state was written in another format. Called first when a store is opened."""
+    """Raise CorruptState if this release does not support the state's format. Called first when a store is opened."""
     formats.require_known(formats.of_state(txn))
 
 
@@ -249,7 +271,8 @@ def _apply_item(
 ) -> Result:
     """Apply an item, or return `refusal` if that is set. An item that was applied before gets its stored result in either
     case."""
-    session, seq, (entry_ns, now_ns) = item.session, item.seq, times
+    session, seq = item.session, item.seq
+    entry_ns, now_ns = times
     volume = journaled = leased_until = 0
     if session:
         value = txn.get(keys.session_acked(session))
@@ -261,22 +284,27 @@ def _apply_item(
         if item.acked_seq > acked:
             acked = _forget(txn, session, acked, item.acked_seq)
             txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled, leased_until))
+        # The result of an acknowledged seq has been deleted, so without this check a delayed duplicate would be applied again.
         if 0 < seq <= acked:
-            return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), its result is forgotten")
+            return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), so its result was deleted")
     if not seq:
         return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, *times, item.identity), item.op)
     key = keys.result(session, seq)
-    kept = txn.get(key)
-    if kept is not None:
-        first = codec.decode_result(kept)
+    stored_result = txn.get(key)
+    if stored_result is not None:
+        original = codec.decode_result(stored_result)
         if item.is_late and refusal is None:
-            late_writes.record_resent(txn, item, first)
-        return first._replace(again=True)
+            late_writes.record_resent(txn, item, original)
+        return original._replace(again=True)
+    # This check must follow the lookup above. Otherwise the retry of a change that took effect before the fence or the
+    # quarantine would be reported as failed.
     if refusal is not None:
         return refusal
-    made_ns = journal_time(item.at_ns, now_ns)
-    ctx = Context(version, made_ns, session, volume, seq, accounting, entry_ns, now_ns, is_late=item.is_late)
+    change_ns = journal_time(item.at_ns, now_ns)
+    ctx = Context(version, change_ns, session, volume, seq, accounting, entry_ns, now_ns, is_late=item.is_late)
     if item.after > journaled:
+        # The mount based this change on an earlier one that has not taken effect, so applying it could do something other than
+        # what the mount's programs have seen.
         result = _CANCELLED
     elif item.is_late:
         result = late_writes.apply(txn, ctx, item, partial(_run, txn, ctx, item.op))
@@ -287,9 +315,12 @@ def _apply_item(
     if session and type(item.op) in (entry.MkDir, entry.Run) and not result.errno:
         claims.add_new_directories(txn, item, result)
     if session and item.at_ns and not result.errno:
+        # A late change must not advance `leased_until`. Other sessions may have written since the lease expired, and their
+        # writes would no longer be detected as conflicts (L4).
         leased_until = leased_until if item.is_late else version
         txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until))
     if session:
+        # Errors are stored too. Otherwise a retry could succeed although the first attempt was refused.
         txn.put(key, codec.encode_result(result))
     return result
 
@@ -302,16 +333,16 @@ def _run(txn: WriteTxn, ctx: Context, op: entry.Op) -> Result:
 
 
 def _forget(txn: WriteTxn, session: int, acked: int, now_acked: int) -> int:
-    """Delete the results acked < seq <= now_acked, or the first FORGET_MAX. Returns the seq up to which none is left."""
+    """Delete up to FORGET_MAX results with acked < seq <= now_acked. Returns the seq up to which all are deleted."""
     if now_acked - acked <= _FORGET_ONE_BY_ONE:
         for seq in range(acked + 1, now_acked + 1):
             txn.delete(keys.result(session, seq))
         return now_acked
     last = keys.result(session, now_acked)
-    found = list(islice(takewhile(lambda pair: pair[0] <= last, txn.scan(keys.results(session))), FORGET_MAX))
-    for key, _ in found:
+    pairs = list(islice(takewhile(lambda pair: pair[0] <= last, txn.scan(keys.results(session))), FORGET_MAX))
+    for key, _ in pairs:
         txn.delete(key)
-    return keys.number_at(found[-1][0], 9) if len(found) == FORGET_MAX else now_acked
+    return keys.number_at(pairs[-1][0], 9) if len(pairs) == FORGET_MAX else now_acked
 
 
 def turn_mirror(txn: WriteTxn, _: Context, op: entry.TurnMirror) -> Result:
@@ -339,5 +370,5 @@ def _load(declared: Declaration) -> Operation:
     )
 
 
-#: Comes last, because the rules of two operations are in this module.
+#: This table must come last, because loading it looks up the rules of two operations in this module.
 OPS: Final[dict[type, Operation]] = {op: _load(op.declared) for op in operations.OPERATIONS.values()}

@@ -1,4 +1,4 @@
-"""The types of the metadata: plain immutable values, without behaviour.
+"""The types of the metadata: plain immutable values, without behavior.
 
 Sizes are bytes, times are signed nanoseconds since the epoch, versions grow with the log index (context.py).
 """
@@ -19,14 +19,15 @@ SYMLINK_MAX: Final = 4095
 XATTR_NAME_MAX: Final = 255
 XATTR_VALUE_MAX: Final = 64 << 10
 XATTR_LIST_MAX: Final = 64 << 10
-#: The attributes of one inode: their number without the ACLs, and all names and values with the ACLs.
+#: Limits on one inode's extended attributes: their count (excluding ACLs), and the total bytes of their names and values
+#: (including ACLs).
 XATTRS_MAX: Final = 1024
 XATTRS_BYTES_MAX: Final = 1 << 20
-#: nlink of a directory.
+#: The maximum nlink of a directory.
 LINK_MAX: Final = 2**31 - 1
-#: nlink of any other inode, as on ext4.
+#: The maximum nlink of any other inode, as on ext4.
 NAMES_MAX: Final = 65_000
-#: Levels of directories below a volume's root. A path of PATH_MAX bytes has at most 2,048.
+#: The maximum depth of directories below a volume's root. A path of PATH_MAX bytes has at most 2,048 levels.
 DEPTH_MAX: Final = 2304
 #: Levels that a mount may add below a leased directory on its own. A rename leaves room for them (ops/rename.py).
 LEASED_LEVELS: Final = 64
@@ -34,26 +35,26 @@ FILE_SIZE_MAX: Final = 2**57
 DURABILITIES: Final = ("async", "dirsync", "sync")  # the mount options that a volume can impose
 BLOCK_BYTES: Final = 4 << 20  # unless the volume's settings give another size
 INLINE_MAX: Final = 64 << 10
-#: Beyond this many times `inline_bytes` from the start of a file, clients commit inline slices only at its end, and a chunk has
-#: less room for them. So a file that is written in small pieces cannot move into the metadata as a whole.
+#: At file offsets beyond INLINE_REACH * `inline_bytes`, clients commit inline slices only at the end of the file, and a chunk
+#: may hold less inline data. Otherwise a file that is written in small pieces could end up entirely in the metadata.
 INLINE_REACH: Final = 16
 #: `SessionRecord.dormant` while the session's locks or results are being deleted in steps.
 CLOSING: Final = 2**32 - 1
 #: A commit that spills may hold this many inline bytes, within this many bytes from the start of the file.
 SPILL_MAX: Final = 1 << 20
-#: The inline bytes of a chunk after any commit. Slices that are partly overwritten count in full.
+#: The maximum inline bytes of a chunk after any commit. Slices that are partly overwritten count in full.
 SPILL_CHUNK_MAX: Final = 4 << 20
 #: The slice of an extent that is allocated and was never written: it reads as zeros, has no objects, no bytes and no owners.
 ZEROS: Final = 2**64 - 1
 #: The upper bits of a slice's number are the origin of its objects: 0 = this cluster's clients, others = a dump.
 ORIGIN_SHIFT: Final = 48
-ORIGINS_MAX: Final = 2**16 - 2  # the last one is where ZEROS is
+ORIGINS_MAX: Final = 2**16 - 2  # the highest origin is reserved, because it contains ZEROS
 TRASH_DAYS_MAX: Final = 36500
 #: Limits per chunk, so that one operation can handle a whole chunk. A mount that reaches them compacts the chunk.
 EXTENTS_MAX: Final = 8192
 CHUNK_SLICES_MAX: Final = 2048
 
-#: A limit of bytes without a limit of inodes allows this many inodes, and one more for each BYTES_PER_INODE.
+#: A byte limit without an inode limit allows INODES_FREE inodes, plus one for each BYTES_PER_INODE of the byte limit.
 INODES_FREE: Final = 8192
 BYTES_PER_INODE: Final = 4096
 
@@ -72,7 +73,8 @@ SYMLINK_TYPE: Final = stat.S_IFLNK >> 12
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
 RENAME_WHITEOUT: Final = 4
-#: KeelFS's own: like RENAME_NOREPLACE, and an entry of the trash admits nobody whom its former directories kept out.
+#: A KeelFS extension for restoring from the trash. Like RENAME_NOREPLACE, but the restored entry also stays inaccessible to
+#: users whom its former directories denied access.
 RENAME_RESTORE: Final = 1 << 16 | RENAME_NOREPLACE
 
 
@@ -94,8 +96,9 @@ class Inode(NamedTuple):
     mtime_ns: int
     ctime_ns: int
     btime_ns: int
-    version: int  # of the last change to this inode
-    data_version: int  # of the last change to contents or size; of a directory, of its removal to the trash, or 0
+    version: int  # the version of the last change to this inode
+    # The version of the last change to the contents or size. For a directory: of its removal to the trash, or 0.
+    data_version: int
     xattr_list: int = 0  # the count and the length of the names, packed (xattrs.listed); 0 = no extended attributes
     acl: int = 0  # number of the access ACL (keys.ACL); 0 = only the mode applies
     default_acl: int = 0  # directories: number of the default ACL
@@ -139,7 +142,7 @@ class Extent(NamedTuple):
     length: int
     slice: int
     off: int
-    size: int  # bytes that the whole slice holds; names its objects
+    size: int  # the size of the whole slice, which is needed to name its objects
     inline: bool  # the slice's data is stored in the metadata
 
 
@@ -154,7 +157,7 @@ class SessionRecord(NamedTuple):
     opened_index: int  # the version of the entry that opened it
     acked_seq: int
     identity: str = ""  # authenticated, unlike `client`; empty on a server without TLS
-    dormant: int = 0  # 0: it is open; otherwise 1 + the number of its results, or CLOSING
+    dormant: int = 0  # 0 if the session is open; otherwise 1 + the number of its results, or CLOSING
     stateless: bool = False  # its client caches and holds nothing, and never resumes it
 
 
@@ -165,7 +168,7 @@ class Volume(NamedTuple):
     settings_json: str
     created_ns: int
     destroyed: bool  # being removed; no session may attach
-    loading: bool = False  # being made from a dump; no session may attach
+    loading: bool = False  # being loaded from a dump; no session may attach
     away: bool = False  # another Raft group owns it, and its keys are arriving or leaving; queries do not find it
 
     @property
@@ -181,7 +184,7 @@ class Usage(NamedTuple):
 
 
 def implied_inodes(limit_bytes: int) -> int:
-    """The limit of inodes that comes with a limit of bytes; 0 = none. Empty files take no bytes, but they take state."""
+    """Return the inode limit that a byte limit implies, or 0 for no limit. Empty files use no bytes, but do use metadata."""
     return limit_bytes and INODES_FREE + limit_bytes // BYTES_PER_INODE
 
 
@@ -208,7 +211,7 @@ class Limits(NamedTuple):
 
     @property
     def inodes_max(self) -> int:
-        """The hard limit of inodes that applies."""
+        """The effective hard inode limit, whether explicit or implied by the byte limit."""
         return self.inodes or implied_inodes(self.bytes)
 
 
@@ -220,11 +223,11 @@ class StateSettings(NamedTuple):
     inline_bytes: int
     acl: bool = True  # POSIX ACLs are enforced; if not, existing ones are kept
     trash_days: int = 0  # for how long removed files can be restored; 0 = no trash
-    slices_min: int = 0  # new objects of lower slices are refused: they may be in a store that the volume has left
+    slices_min: int = 0  # new slices below this number are refused: their objects may be in the volume's previous store
 
     @property
     def inodes_max(self) -> int:
-        """The limit of inodes that applies."""
+        """The effective inode limit, whether explicit or implied by the capacity."""
         return self.capacity_inodes or implied_inodes(self.capacity_bytes)
 
     @property
@@ -242,7 +245,7 @@ class KeyChange(NamedTuple):
 
 
 class Correction(NamedTuple):
-    """What to add to an account or a ledger that is too low (negative: too high)."""
+    """The amounts that a repair adds to an account or a ledger. They are negative if its counts are too high."""
 
     key: bytes
     bytes: int
@@ -251,10 +254,14 @@ class Correction(NamedTuple):
 
 
 class ClonePiece(NamedTuple):
-    """A new inode with its first name, a further name of an earlier inode (neither `inode` nor contents), or more contents of
-    an earlier inode (no name)."""
+    """One piece of a clone that is being built. There are three forms:
 
-    number: int  # inodes of a copy are numbered from 0, its top, in the order of arrival
+    - A new inode with its first name.
+    - A hard link to an earlier inode, with neither `inode` nor contents.
+    - More contents for an earlier inode, without a name.
+    """
+
+    number: int  # the inodes of a clone are numbered in order of arrival; 0 is its root
     parent: int = 0  # the number of the directory that gets `name`
     name: bytes = b""
     inode: Inode | None = None  # owner, mode, size, times, flags; the state determines the rest
@@ -275,7 +282,7 @@ class CopiedRange(NamedTuple):
 
 
 class Mode(enum.StrEnum):
-    """The mode of a grant. Each includes those above it."""
+    """The mode of a grant. Each mode includes the rights of the modes listed before it."""
 
     READ_ONLY = "read-only"
     APPEND_ONLY = "append-only"

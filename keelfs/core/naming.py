@@ -35,7 +35,7 @@ def require_name(name: bytes, dots: tuple[int, int]) -> None:
     refuse_dots(name, dots)
     if not name:
         raise FsError(errno.ENOENT, "the name is empty")
-    raise FsError(errno.EINVAL, "a name holds no / and no NUL")
+    raise FsError(errno.EINVAL, "a name must not contain / or NUL")
 
 
 def refuse_dots(name: bytes, dots: tuple[int, int]) -> None:

@@ -1,8 +1,9 @@
 """The counters that give inodes, slices, sessions, volumes, ACLs and origins their numbers.
 
 Numbers are unique among the Raft groups of a cluster (invariant G1), so that a volume keeps them when it moves. A counter's
-range is cut into stripes, which belong to the groups in turn. A counter is above every number in its state, also those that
-came with a volume. So it may point into another group's stripe, and `next_free` then skips to the next own one.
+range is divided into stripes, which are assigned to the groups round-robin. A counter is above every number in its state,
+including numbers that arrived with a moved volume. It may therefore point into another group's stripe, in which case
+`next_free` skips to this group's next stripe.
 
 A cluster with one group has no stripes.
 """
@@ -19,20 +20,23 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 GROUPS_MAX: Final = 64
 
-#: The numbers in a stripe. That is the most that one allocation, clone or load can take, because it needs them in a row.
+#: The width of a stripe, by counter. It limits the size of one allocation, clone or load, which needs consecutive numbers.
 STRIPES: Final = {keys.NEXT_INO: 1 << 30, keys.NEXT_SLICE: 1 << 20}
 
 
 def counter(txn: ReadTxn, key: bytes) -> int:
-    """All numbers of this kind in the state are below it."""
+    """Return the value of a counter. All numbers of its kind in the state are lower."""
     value = txn.get(key)
     return keys.FIRST_NUMBER[key] if value is None else codec.decode_counter(value)
 
 
 def next_free(txn: ReadTxn, key: bytes, count: int = 1, start: int = 0) -> int:
-    """The first of `count` unused numbers in a row, from `start` on. The caller raises the counter past them. EFBIG if they do
-    not fit into a stripe."""
-    first, group = max(counter(txn, key), start), txn.get(keys.OWN_GROUP)
+    """Return the first of `count` consecutive unused numbers, at or after `start`.
+
+    The caller must advance the counter past them. Raises EFBIG if they do not fit into a stripe.
+    """
+    first = max(counter(txn, key), start)
+    group = txn.get(keys.OWN_GROUP)
     if group is None:
         return first
     width = STRIPES.get(key, 1)
@@ -45,7 +49,7 @@ def next_free(txn: ReadTxn, key: bytes, count: int = 1, start: int = 0) -> int:
 
 
 def raise_to(txn: WriteTxn, floors: Sequence[int]) -> None:
-    """Give no number below another group's counters any more. `floors` are in the order of keys.FIRST_NUMBER."""
+    """Raise each counter to at least its floor. `floors` are another group's counters, in the order of keys.FIRST_NUMBER."""
     for key, floor in zip(keys.FIRST_NUMBER, floors, strict=False):
         if counter(txn, key) < floor:
             txn.put(key, codec.encode_counter(floor))

@@ -15,7 +15,7 @@ def _ino(may: May) -> tuple[ByNumber]:
     return (ByNumber("ino", may),)
 
 
-#: By kind, which is the name of the request's field in protos/meta.proto.
+#: The facts of each read by its kind, which is the name of the request's field in protos/meta.proto.
 READS: Final[Mapping[str, ReadFacts]] = {
     "getattr": ReadFacts(Does.NOTHING, Mode.READ_ONLY, _ino(May.SEE), Leased.HOLDER, Retry.ALWAYS, Depends.INODE, timed=True),
     "readlink": ReadFacts(Does.NOTHING, Mode.READ_ONLY, _ino(May.SEE), Leased.HOLDER, Retry.ALWAYS, Depends.INODE, timed=True),
@@ -74,7 +74,7 @@ READS: Final[Mapping[str, ReadFacts]] = {
     "report_owner": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
     "take_deletes": ReadFacts(Does.NOTHING, Mode.READ_WRITE, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=False),
 }  # fmt: skip
-#: The field with the inode that a read concerns, if it names one.
+#: For each read that concerns an inode, the field that holds the inode's number.
 SUBJECTS: Final[Mapping[str, str]] = {kind: read.uses[0].field for kind, read in READS.items() if read.uses}
 
 OPERATIONS: Final[Mapping[str, type[Op]]] = DECLARED
@@ -84,12 +84,12 @@ REQUESTS: Final[Mapping[str, ReadFacts | Sent]] = {**READS, **CHANGES}
 
 
 def types_that(does: Does) -> frozenset[type[Op]]:
-    """The operations that do any of these things."""
+    """Return the operation classes that declare any of the effects in `does`."""
     return frozenset(op for op in OPERATIONS.values() if op.declared.does & does)
 
 
 def changes_that(does: Does) -> frozenset[str]:
-    """The kinds of clients' changes that do any of these things."""
+    """Return the kinds of client changes that declare any of the effects in `does`."""
     return frozenset(kind for kind in CHANGES if OPERATIONS[kind].declared.does & does)
 
 
@@ -98,22 +98,22 @@ STEPS: Final = changes_that(Does.STEP)
 
 
 def requests_that(does: Does) -> frozenset[str]:
-    """The kinds of changes and reads that do any of these things."""
+    """Return the kinds of changes and reads that declare any of the effects in `does`."""
     return changes_that(does) | {kind for kind, read in READS.items() if read.does & does}
 
 
 def requests_with(fact: Leased | Retry | Mode | Depends) -> frozenset[str]:
-    """The kinds of changes and reads that declare this fact."""
+    """Return the kinds of changes and reads that declare this fact."""
     return frozenset(kind for kind, facts in REQUESTS.items() if fact in facts)
 
 
 def changes_with(fact: Leased | Retry | Successor) -> frozenset[str]:
-    """The kinds of clients' changes that declare this fact."""
+    """Return the kinds of client changes that declare this fact."""
     return frozenset(kind for kind, facts in CHANGES.items() if fact in facts)
 
 
 def function(path: str) -> Callable[..., Any]:
     """Import a function that a declaration names."""
     module, _, name = path.rpartition(".")
-    found: Callable[..., Any] = getattr(import_module(f"keelfs.core.{module}"), name)
-    return found
+    rules: Callable[..., Any] = getattr(import_module(f"keelfs.core.{module}"), name)
+    return rules

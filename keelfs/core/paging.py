@@ -12,8 +12,10 @@ _PAGE: Final = 32
 
 
 class Paged:
-    """A ReadTxn whose scans read a page at a time, and keep no scan of `txn` open. So the caller may pause between two pairs.
-    A pair may be as old as its page. Over a SnapshotView that makes no difference."""
+    """A ReadTxn whose scans read one page at a time and keep no scan of `txn` open, so the caller may pause between pairs.
+
+    A pair may be stale, because it was read with its page. This does not matter over a SnapshotView, which never changes.
+    """
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn

@@ -53,13 +53,13 @@ def decode(value: bytes) -> Quarantine:
 
 
 def find(txn: ReadTxn, volume: int) -> Quarantine | None:
-    """The volume's quarantine; None when it has none. A damaged record counts as a quarantine."""
+    """Return the volume's quarantine, or None if it has none. A damaged record counts as a quarantine."""
     value = txn.get(keys.quarantine(volume))
     return None if value is None else _read(value)
 
 
 def all_quarantines(txn: ReadTxn) -> Iterator[tuple[int, Quarantine]]:
-    """All quarantines with their volumes' numbers, in that order."""
+    """Yield (volume, quarantine) for all quarantined volumes, ordered by volume number."""
     for key, value in txn.scan(keys.QUARANTINE):
         yield keys.short_at(key, 1), _read(value)
 
@@ -79,9 +79,9 @@ def describe_failure(op: entry.Op, error: BaseException) -> str:
     return text.encode("ascii", "backslashreplace")[:REASON_MAX].decode("ascii")
 
 
-def text(volume: int, held: Quarantine) -> str:
-    """The message for users, with the remedy."""
+def text(volume: int, quarantine: Quarantine) -> str:
+    """Return the error message for a quarantined volume, which includes the remedy."""
     return (
-        f"volume {volume} is damaged and read-only ({held.reason} failed in entry {held.index}); "
+        f"volume {volume} is damaged and read-only ({quarantine.reason} failed in entry {quarantine.index}); "
         "repair it with `keelfs fsck --repair`"
     )

@@ -51,7 +51,7 @@ _EXEC: Final = 0o40
 _T = TypeVar("_T")
 
 
-#: Limit for the extents and inline data of an answer with several chunks: some 2,700 extents.
+#: The limit on the extents and inline data in an answer with several chunks. It allows about 2,700 extents.
 _ANSWER_BYTES_MAX: Final = 64 << 10
 
 
@@ -65,7 +65,7 @@ class ListingEntry(NamedTuple):
 
 
 class Page(NamedTuple):
-    """A part of a listing in cookie order. `eof`: nothing follows the last entry."""
+    """A page of a listing in cookie order. `eof` is set if nothing follows the last entry."""
 
     directory: Inode
     entries: list[ListingEntry]
@@ -92,12 +92,12 @@ class PendingDeletion(NamedTuple):
 
 
 def getattr(txn: ReadTxn, ino: int) -> Inode:
-    """The inode; ENOENT if it is gone."""
+    """Return the inode. Raises ENOENT if it does not exist."""
     return load(txn, ino)
 
 
 def lookup(txn: ReadTxn, parent: int, name: bytes, cred: Cred = ROOT) -> Inode:
-    """The inode that `name` refers to in `parent`. "." and ".." work too (".." of a volume's root is the root)."""
+    """Return the inode that `name` refers to in `parent`. "." and ".." work too (".." of a volume's root is the root)."""
     if (not cred.skip_checks and cred.uid) or name in DOTS or len(name) > NAME_MAX or not name:
         return _lookup_checked(txn, parent, name, cred)
     value = txn.get(keys.dentry(parent, name))
@@ -108,7 +108,7 @@ def lookup(txn: ReadTxn, parent: int, name: bytes, cred: Cred = ROOT) -> Inode:
 
 
 def is_only_name(txn: ReadTxn, parent: int, name: bytes) -> bool:
-    """Whether the entry exists, is no directory, and is the only name of its inode. It decodes nothing and finds no damage."""
+    """Whether the entry exists, is not a directory, and is its inode's only name. Values are not validated."""
     entry = txn.get(keys.dentry(parent, name)) if len(name) <= NAME_MAX else None
     if not entry or codec.entry_type(entry) == DIRECTORY_TYPE:
         return False
@@ -117,7 +117,7 @@ def is_only_name(txn: ReadTxn, parent: int, name: bytes) -> bool:
 
 
 def _lookup_checked(txn: ReadTxn, parent: int, name: bytes, cred: Cred) -> Inode:
-    """The slow path, which also reads the directory itself."""
+    """Look up a name on the slow path, which loads the directory to check permissions and to resolve "." and ".."."""
     directory = _require_directory(txn, parent)
     require(txn, directory, EXEC, cred)
     if name == b".":
@@ -136,7 +136,7 @@ def _require_directory(txn: ReadTxn, ino: int) -> Inode:
 
 
 def readlink(txn: ReadTxn, ino: int) -> bytes:
-    """The target of a symbolic link; EINVAL for anything else."""
+    """Return the target of a symbolic link. Raises EINVAL for any other type."""
     inode = load(txn, ino)
     if not inode.is_symlink:
         raise FsError(errno.EINVAL, f"inode {ino} is not a symbolic link")
@@ -147,18 +147,20 @@ def readlink(txn: ReadTxn, ino: int) -> bytes:
 
 
 def listable(txn: ReadTxn, ino: int, cred: Cred) -> tuple[Inode, bytes]:
-    """A directory that `cred` may list, and the name that its listing leaves out, if any."""
+    """Check that `cred` may list a directory. Returns the directory, and the name to hide from its listing or b""."""
     directory = _require_directory(txn, ino)
     require(txn, directory, READ, cred)
     return directory, b"" if directory.parent or not namespace.is_live(ino) else trash.hidden_name(txn, directory)
 
 
 def readdir(txn: ReadTxn, ino: int, after: int, limit: int, attrs: bool = False, cred: Cred = ROOT) -> Page:
-    """At most `limit` entries with cookies greater than `after`. Cookies start at model.FIRST_COOKIE. "." and ".." are not
-    listed, nor is the trash in its volume's root."""
+    """Return at most `limit` entries with cookies greater than `after`.
+
+    Cookies start at model.FIRST_COOKIE. "." and ".." are not listed, nor is the trash in its volume's root.
+    """
     directory, hidden = listable(txn, ino, cred)
     if limit < 1:
-        raise FsError(errno.EINVAL, "limit is at least 1")
+        raise FsError(errno.EINVAL, "limit must be at least 1")
     entries: list[ListingEntry] = []
     pairs = txn.scan(keys.listings(ino), keys.listing(ino, after)) if after < 1 << 64 else iter(())
     for key, value in pairs:
@@ -178,12 +180,12 @@ def is_removed(txn: ReadTxn, inode: Inode) -> bool:
     account of every directory above the file."""
     if not inode.nlink:
         return True
-    above = [number for number, _ in quotas.above(txn, inode.parent)]
-    return bool(above) and directory.is_removed(txn, inode.volume, above)
+    ancestor_inos = [number for number, _ in quotas.above(txn, inode.parent)]
+    return bool(ancestor_inos) and directory.is_removed(txn, inode.volume, ancestor_inos)
 
 
 def first_chunk(txn: ReadTxn, file: Inode, extents_max: int, inline_bytes_max: int) -> Slices | None:
-    """Chunk 0 of a regular file, with inline data. None if it exceeds a limit."""
+    """Return chunk 0 of a regular file with its inline data, or None if it exceeds one of the limits."""
     value = txn.get(keys.chunk(file.ino, 0)) if file.allocated else None
     if value is None:
         return None if file.allocated else Slices(file, {}, {}, 1)
@@ -197,46 +199,48 @@ def first_chunk(txn: ReadTxn, file: Inode, extents_max: int, inline_bytes_max: i
 
 
 def read_slices(txn: ReadTxn, ino: int, first_chunk: int, chunks: int) -> Slices:
-    """The extents of `chunks` chunks from `first_chunk` on, with inline data. The answer covers fewer chunks, but at least one,
-    if they exceed _ANSWER_BYTES_MAX. It covers more if these chunks and the following ones are all hole, or allocated and never
-    written."""
+    """Return the extents and inline data of `chunks` chunks, starting at `first_chunk`.
+
+    The answer covers fewer chunks, but at least one, if it would exceed _ANSWER_BYTES_MAX. It covers more if the requested
+    chunks and the following ones contain only holes or preallocated space.
+    """
     inode = load(txn, ino)
     if not inode.is_reg:
         raise FsError(errno.EISDIR if inode.is_dir else errno.EINVAL, f"inode {ino} is not a regular file")
-    found: dict[int, list[Extent]] = {}
+    by_chunk: dict[int, list[Extent]] = {}
     inline: dict[int, bytes] = {}
-    behind = (inode.size + CHUNK_BYTES - 1) // CHUNK_BYTES
+    chunk_count = (inode.size + CHUNK_BYTES - 1) // CHUNK_BYTES
     if not inode.allocated or chunks < 1:
-        return Slices(inode, found, inline, max(chunks, behind - first_chunk))
+        return Slices(inode, by_chunk, inline, max(chunks, chunk_count - first_chunk))
     cost = 0
-    last = min(first_chunk + chunks, behind) - 1
-    for one in chunk_runs(txn, inode, first_chunk, last):
-        cost += len(one.value)
-        if found and cost > _ANSWER_BYTES_MAX:
-            return Slices(inode, found, inline, one.first - first_chunk)
-        decoded = extents.decode(one.value)
-        found.update(dict.fromkeys(range(one.first, one.last + 1), decoded))
+    last = min(first_chunk + chunks, chunk_count) - 1
+    for run in chunk_runs(txn, inode, first_chunk, last):
+        cost += len(run.value)
+        if by_chunk and cost > _ANSWER_BYTES_MAX:
+            return Slices(inode, by_chunk, inline, run.first - first_chunk)
+        decoded = extents.decode(run.value)
+        by_chunk.update(dict.fromkeys(range(run.first, run.last + 1), decoded))
         for extent in decoded:
             if extent.inline and extent.slice not in inline:
                 inline[extent.slice] = data = _inline_bytes(txn, extent)
                 cost += len(data)
-    if last + 1 < behind and not any(extent.slice != ZEROS for row in found.values() for extent in row):
-        following = next(chunk_runs(txn, inode, last + 1, behind - 1), ChunkRun(behind, behind, extents.EMPTY))
+    if last + 1 < chunk_count and not any(extent.slice != ZEROS for row in by_chunk.values() for extent in row):
+        following = next(chunk_runs(txn, inode, last + 1, chunk_count - 1), ChunkRun(chunk_count, chunk_count, extents.EMPTY))
         is_zeros = following.value == extents.run(0)
         chunks = (following.last + 1 if is_zeros else following.first) - first_chunk
-    return Slices(inode, found, inline, chunks)
+    return Slices(inode, by_chunk, inline, chunks)
 
 
-def shared_slices(txn: ReadTxn, found: Slices) -> dict[int, int]:
-    """The number of owners of each of these slices that has several."""
-    numbers = dict.fromkeys(one.slice for row in found.chunks.values() for one in row)
+def shared_slices(txn: ReadTxn, file_slices: Slices) -> dict[int, int]:
+    """Return the number of owners of each slice in `file_slices` that has more than one."""
+    numbers = dict.fromkeys(extent.slice for row in file_slices.chunks.values() for extent in row)
     return {number: 1 + further for number in numbers if (further := further_owners(txn, number))}
 
 
-def classes_of_slices(txn: ReadTxn, found: Slices) -> dict[int, str]:
-    """The storage class of each of these slices that is outside the default class, or is leaving it."""
+def classes_of_slices(txn: ReadTxn, file_slices: Slices) -> dict[int, str]:
+    """Return the storage class of each slice in `file_slices` that is outside the default class, or is leaving it."""
     classes = {}
-    for number in dict.fromkeys(one.slice for row in found.chunks.values() for one in row):
+    for number in dict.fromkeys(extent.slice for row in file_slices.chunks.values() for extent in row):
         if (record := slice_classes.find(txn, number)) is not None:
             change = slice_classes.change_of(txn, record.volume, number)
             if name := (change and change.name) or record.name:
@@ -247,14 +251,14 @@ def classes_of_slices(txn: ReadTxn, found: Slices) -> dict[int, str]:
 def _inline_bytes(txn: ReadTxn, extent: Extent) -> bytes:
     data = txn.get(keys.inline(extent.slice))
     if data is None or len(data) != extent.size:
-        raise CorruptState(f"inline slice {extent.slice} has not its {extent.size} bytes")
+        raise CorruptState(f"inline slice {extent.slice} does not have its {extent.size} bytes")
     return data
 
 
 def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
-    """The value; ENODATA if the attribute does not exist."""
+    """Return the value of an extended attribute. Raises ENODATA if it does not exist."""
     if name in (junctions.TARGET, junctions.ANY):
-        return _about_junctions(txn, load(txn, ino), name)
+        return _junction_xattr(txn, load(txn, ino), name)
     space = xattrs.SYSTEM if name == xattrs.POLICY else xattrs.require_name(name)
     inode = load(txn, ino)
     xattrs.require_sight(txn, inode, space, cred)
@@ -266,7 +270,7 @@ def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
     return value
 
 
-def _about_junctions(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
+def _junction_xattr(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
     if name == junctions.TARGET and is_junction(inode):
         return junctions.target(txn, inode.ino).encode()
     if name == junctions.ANY and any(junctions.of_volume(txn, inode.volume)):
@@ -275,18 +279,18 @@ def _about_junctions(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
 
 
 def is_junction(inode: Inode) -> bool:
-    """Whether the inode is a junction. No inode in a snapshot is."""
+    """Whether the inode is a junction. This is always false for an inode in a snapshot."""
     return bool(inode.flags & JUNCTION) and namespace.is_live(inode.ino)
 
 
 def listxattr(txn: ReadTxn, ino: int) -> list[bytes]:
-    """The names, in byte order."""
+    """Return the names of an inode's extended attributes, in byte order."""
     inode = load(txn, ino)
     if not inode.xattr_list:
         return []
     names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino)) if key[9:] not in (junctions.TARGET, xattrs.POLICY)]
-    lists = [name for name in acl.NAMES if acl_change.number_of(inode, name)]
-    return sorted(names + lists) if lists and usage.ledger(txn, inode.volume).settings.acl else names
+    acl_names = [name for name in acl.NAMES if acl_change.number_of(inode, name)]
+    return sorted(names + acl_names) if acl_names and usage.ledger(txn, inode.volume).settings.acl else names
 
 
 def _acl(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
@@ -308,8 +312,11 @@ def access(txn: ReadTxn, ino: int, mask: int, cred: Cred) -> Inode:
 
 
 def open_check(txn: ReadTxn, ino: int, flags: int, cred: Cred = ROOT) -> Inode:
-    """The inode, if open(2) may open it with these flags. EISDIR for writing to a directory, ELOOP for a symbolic link, EPERM
-    if the inode's flags forbid it, EACCES if `cred` lacks the permissions."""
+    """Check that open(2) may open the inode with these flags, and return the inode.
+
+    Raises EISDIR for writing to a directory, ELOOP for a symbolic link, EPERM if the inode's flags forbid the access, and
+    EACCES if `cred` lacks the permissions.
+    """
     inode = load(txn, ino)
     mask = EXEC if flags & _EXEC else _ACCMODE[flags & 3]
     if inode.is_symlink:
@@ -340,26 +347,27 @@ def resolve(txn: ReadTxn, start: int, path: bytes) -> Inode:
 
 def at_path(txn: ReadTxn, root: int, path: bytes) -> Inode:
     """Like `resolve`, from a volume's root. Raises AtJunction for a path that leads into another volume."""
-    inode, names = load(txn, root), [name for name in path.split(b"/") if name]
+    inode = load(txn, root)
+    names = [name for name in path.split(b"/") if name]
     for depth, name in enumerate(names, 1):
         inode = require_same_volume(txn, lookup(txn, inode.ino, name), names, depth)
     return inode
 
 
 def require_same_volume(txn: ReadTxn, inode: Inode, names: list[bytes], depth: int) -> Inode:
-    """The inode to which the first `depth` names of a path lead. Raises AtJunction."""
+    """Return `inode`, to which the first `depth` names of a path resolve. Raises AtJunction if it is a junction."""
     if is_junction(inode):
         raise junctions.AtJunction(txn, inode, b"/".join(names[:depth]))
     return inode
 
 
 def paths(txn: ReadTxn, ino: int, limit: int = 16) -> list[bytes]:
-    """At most `limit` paths of the inode from its volume's root, each starting with "/". Empty if the inode was removed."""
+    """Return at most `limit` absolute paths of the inode within its volume. The list is empty if the inode was removed."""
     return list(filter(None, inode_paths.search(txn, ino, limit)))
 
 
 def statfs(txn: ReadTxn, volume: int) -> codec.Ledger:
-    """Usage and limits of a volume."""
+    """Return the usage and limits of a volume."""
     value = txn.get(keys.ledger(volume))
     if value is None:
         raise FsError(errno.ENOENT, f"volume {volume} does not exist")
@@ -367,12 +375,12 @@ def statfs(txn: ReadTxn, volume: int) -> codec.Ledger:
 
 
 def volume(txn: ReadTxn, volume_id: int) -> Volume:
-    """The volume with this number, even if it is being loaded or destroyed; ENOENT if there is none."""
+    """Return the volume with this number, even if it is being loaded or destroyed. Raises ENOENT if there is none."""
     return load_volume(txn, volume_id, loading=True, destroyed=True)
 
 
 def volume_by_name(txn: ReadTxn, name: str) -> Volume:
-    """The volume with this name, even if it is being destroyed (`destroyed`); ENOENT if there is none."""
+    """Return the volume with this name, even if it is being loaded or destroyed. Raises ENOENT if there is none."""
     require_volume_name(name)
     value = txn.get(keys.volume_name(name))
     if value is None:
@@ -381,72 +389,77 @@ def volume_by_name(txn: ReadTxn, name: str) -> Volume:
 
 
 def volumes(txn: ReadTxn) -> Iterator[Volume]:
-    """All volumes of this Raft group, by number. Those with a damaged record are left out, so that the others can be served."""
-    found = _sound(txn.scan(keys.VOLUME), lambda key, value: codec.decode_volume(keys.short_at(key, 1), value))
-    return (one for one in found if not one.away)
+    """Yield this Raft group's volumes by number. Damaged records are skipped, so that the other volumes can be served."""
+    records = _skip_damaged(txn.scan(keys.VOLUME), lambda key, value: codec.decode_volume(keys.short_at(key, 1), value))
+    return (record for record in records if not record.away)
 
 
 def session(txn: ReadTxn, number: int) -> SessionRecord | None:
-    """The session if it is open or dormant, or None. No leader has the sessions of a volume that a move has frozen."""
+    """Return the session if it is open or dormant, and None otherwise.
+
+    The sessions of a volume that a move has frozen also give None, because no leader serves them.
+    """
     value = txn.get(keys.session(number))
     if value is None or moves.is_frozen(txn, codec.root_of_session(value)[0]):
         return None
-    acked = txn.get(keys.session_acked(number))
-    if acked is None:
+    acked_value = txn.get(keys.session_acked(number))
+    if acked_value is None:
         raise CorruptState(f"session {number} has no acknowledged seq")
-    found = codec.decode_acked(acked)
-    return codec.decode_session(number, value, found.seq)._replace(dormant=found.dormant)
+    acked = codec.decode_acked(acked_value)
+    return codec.decode_session(number, value, acked.seq)._replace(dormant=acked.dormant)
 
 
 def leased_until(txn: ReadTxn, session: int) -> int:
-    """The session's `codec.Acked.leased_until`; 0 if there is no such session."""
+    """Return the session's `codec.Acked.leased_until`, or 0 if there is no such session."""
     acked = txn.get(keys.session_acked(session))
     return 0 if acked is None else codec.decode_acked(acked).leased_until
 
 
 def sessions(txn: ReadTxn) -> Iterator[SessionRecord]:
-    """All open and dormant sessions whose records are sound, by number."""
-    return _sound(txn.scan(keys.SESSION), lambda key, _: session(txn, keys.number_at(key)))
+    """Yield all open and dormant sessions by number, skipping damaged records."""
+    return _skip_damaged(txn.scan(keys.SESSION), lambda key, _: session(txn, keys.number_at(key)))
 
 
 def results_kept(txn: ReadTxn, number: int) -> int:
-    """How many unacknowledged results are kept for a session. Counting stops at 10,000."""
+    """Count the unacknowledged results that are stored for a session, up to 10,000."""
     return sum(1 for _ in islice(txn.scan(keys.results(number)), 10_000))
 
 
 def is_missed(txn: ReadTxn, number: int, acked_seq: int) -> bool:
     """Whether the session holds locks or claims, waits for a lock, or has results that its client may still ask for."""
-    kept = txn.scan(keys.results(number), keys.result(number, acked_seq))
-    return any(True for _ in chain(txn.scan(keys.locked_bys(number)), txn.scan(keys.claims(number)), kept))
+    unacked = txn.scan(keys.results(number), keys.result(number, acked_seq))
+    return any(True for _ in chain(txn.scan(keys.locked_bys(number)), txn.scan(keys.claims(number)), unacked))
 
 
 def orphans(txn: ReadTxn, after: int = 0) -> Iterator[Ino]:
-    """Orphans that wait for Reap, greater than `after`, in order."""
+    """Yield the orphans that wait for Reap and whose numbers are greater than `after`, in order."""
     for key, _ in txn.scan(keys.ORPHAN, keys.orphan(after)):
         yield Ino(keys.number_at(key))
 
 
 def pending_deletions(txn: ReadTxn, after: int = 0) -> Iterator[PendingDeletion]:
-    """The delete queue in slice order, slices greater than `after`. Damaged records are left out, so their slices are not
-    deleted."""
-    found = txn.scan(keys.DELETE_QUEUE, keys.pending_deletion(after))
-    return _sound(found, lambda key, value: PendingDeletion(keys.number_at(key), *codec.decode_pending_deletion(value)))
+    """Yield the pending deletions of slices greater than `after`, in slice order.
+
+    Damaged records are skipped, so their objects are not deleted.
+    """
+    pairs = txn.scan(keys.DELETE_QUEUE, keys.pending_deletion(after))
+    return _skip_damaged(pairs, lambda key, value: PendingDeletion(keys.number_at(key), *codec.decode_pending_deletion(value)))
 
 
-def _sound(pairs: Iterator[tuple[bytes, bytes]], decode: Callable[[bytes, bytes], _T | None]) -> Iterator[_T]:
-    """The records that can be decoded. A check finds the others (I1)."""
+def _skip_damaged(pairs: Iterator[tuple[bytes, bytes]], decode: Callable[[bytes, bytes], _T | None]) -> Iterator[_T]:
+    """Decode and yield the records, skipping damaged ones, which fsck reports (I1)."""
     for key, value in pairs:
         try:
-            one = decode(key, value)
+            record = decode(key, value)
         except CorruptState:
             continue
-        if one is not None:
-            yield one
+        if record is not None:
+            yield record
 
 
-def lock_in_the_way(txn: ReadTxn, ino: int, kind: int, wanted: Lock) -> Lock | None:
-    """The lowest lock that blocks `wanted`, as for fcntl(F_GETLK). None if it would be granted."""
-    return next(lock_table.load(txn, ino, kind).blockers(wanted), None)
+def lock_in_the_way(txn: ReadTxn, ino: int, kind: int, request: Lock) -> Lock | None:
+    """Return the lowest lock that blocks `request`, as fcntl(F_GETLK) does, or None if the request would be granted."""
+    return next(lock_table.load(txn, ino, kind).blockers(request), None)
 
 
 def waits_for_lock(txn: ReadTxn, session: int, seq: int) -> bool:

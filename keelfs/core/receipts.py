@@ -1,15 +1,15 @@
-"""Receipts: the outcomes of changes that have a request ID, by which a retry in another session takes effect only once.
+"""Receipts: the stored outcomes of changes with a request ID. They deduplicate retries across sessions.
 
 Each attempt carries the same *ticket*: a hash of the request ID, followed by a fingerprint of the request.
 
 Rules
  - A change that succeeds gets its receipt in the same transaction. Later attempts are refused with EALREADY. They do not get
-   the first result, because their paths may have led to other inodes, and observers would pair these with that result.
- - After any failure, the client sends Settle. That returns the outcome in the receipt, and first makes this failure the outcome
-   if there is none. So a failure is final too: a delayed attempt meets its receipt.
+   the first result, because their paths may have resolved to other inodes, which observers would associate with that result.
+ - After any failure, the client sends Settle, which returns the outcome in the receipt. If there is no receipt yet, Settle
+   first records this failure as the outcome. A failure is therefore final too: a delayed attempt finds the receipt.
  - A receipt belongs to its session's identity. Tokens may share an identity, so the service hashes a token's directory with
    its request IDs. Clients cannot forge tickets, because only the service can open a stateless session.
- - A volume's receipts are kept in generations, of which the last two count. Each lasts for at least GENERATION_NS.
+ - A volume's receipts are kept in generations, of which only the last two are valid. Each lasts for at least GENERATION_NS.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from keelfs.core.session_entry import TICKET_BYTES, ExpireReceipts, Settle
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 GENERATION_NS: Final = 600 * 1_000_000_000
-#: The most receipts in one generation: of a name with all its tokens, and of its tokens with one label.
+#: The maximum number of receipts in one generation: for a certificate name including all its tokens, and for its tokens that
+#: share a label.
 PER_NAME_MAX: Final = 500_000
 PER_TOKEN_MAX: Final = 100_000
 #: The errno of Settle for a request ID that was used for another request.
@@ -50,7 +51,7 @@ class Generation(NamedTuple):
 
 
 class Receipt(NamedTuple):
-    """`outcome` is the result of every Settle with this fingerprint."""
+    """The fingerprint of a request, and the outcome that every Settle with this fingerprint returns."""
 
     fingerprint: bytes
     outcome: Result
@@ -75,13 +76,19 @@ def apply_once(txn: WriteTxn, ctx: Context, ticket: bytes, apply: Callable[[], R
 
 
 def settle(txn: WriteTxn, ctx: Context, op: Settle) -> Result:
-    """Find or record the outcome of a request. Result for a success: inode, and first and count, the session and seq of that
-    attempt. For a failure: count, its errno, and detail. It is no refusal, because a refusal writes nothing."""
+    """Return the outcome of a request, first recording the failure in `op` if there is no outcome yet.
+
+    For a success, the result has `inode`, and the session and seq of the successful attempt in `first` and `count`. For a
+    failure, it has the errno in `count`, and `detail`. A failure is not returned as a refusal, because a refused operation must
+    not write anything.
+    """
     slot = _Slot(txn, ctx, op.ticket)
     if (receipt := slot.find()) is not None:
         if receipt.fingerprint != slot.fingerprint:
             raise FsError(REUSED, "this request ID was used for another request; give each change a new one")
         return receipt.outcome._replace(again=True)
+    # The attempt was refused because of a receipt that has expired since. Recording that refusal would report a failure for a
+    # change that may have succeeded.
     if op.errno == errno.EALREADY:
         raise FsError(errno.EAGAIN, "the outcome of the earlier attempt has just expired")
     slot.require_capacity()
@@ -90,7 +97,7 @@ def settle(txn: WriteTxn, ctx: Context, op: Settle) -> Result:
 
 
 class _Slot:
-    """The place for the receipt of one ticket. Raises FsError if the session may not have receipts."""
+    """Reads and writes the receipt of one ticket. Raises FsError if the session may not have receipts."""
 
     def __init__(self, txn: WriteTxn, ctx: Context, ticket: bytes) -> None:
         value = txn.get(keys.session(ctx.session))
@@ -101,7 +108,7 @@ class _Slot:
         self.fingerprint: Final = ticket[HASH_BYTES:]
         self._txn = txn
         self._volume = ctx.volume
-        self._generation = _current(txn, ctx.volume, ctx.entry_ns)
+        self._generation = _current_generation(txn, ctx.volume, ctx.entry_ns)
         self._suffix = _RECEIPT + _hash(ticket[:HASH_BYTES] + session.identity.encode())
         self._limits = {name: PER_NAME_MAX, session.identity: PER_TOKEN_MAX} if is_token else {name: PER_NAME_MAX}
 
@@ -143,17 +150,17 @@ def _hash(data: bytes) -> bytes:
 
 def is_expiry_due(txn: ReadTxn, volume: int, now_ns: int) -> bool:
     """Whether ExpireReceipts would change anything at this steady time."""
-    if (stored := _stored(txn, volume)) is None:
+    if (stored := _stored_generation(txn, volume)) is None:
         return False
-    return stored != _current(txn, volume, now_ns) or bool(_expired(txn, volume, stored, 1))
+    return stored != _current_generation(txn, volume, now_ns) or bool(_expired_keys(txn, volume, stored, 1))
 
 
 def expire(txn: WriteTxn, ctx: Context, op: ExpireReceipts) -> Result:
-    """Begin a new generation if that is due, and delete keys of the generations that no longer count."""
+    """Begin a new generation if one is due, and delete up to `op.limit` keys of expired generations."""
     load_volume(txn, op.volume)
-    generation = _current(txn, op.volume, ctx.entry_ns)
+    generation = _current_generation(txn, op.volume, ctx.entry_ns)
     txn.put(keys.receipt_generation(op.volume), encode_generation(generation))
-    _delete(txn, op.volume, _expired(txn, op.volume, generation, op.limit))
+    _delete(txn, op.volume, _expired_keys(txn, op.volume, generation, op.limit))
     return Result()
 
 
@@ -161,35 +168,35 @@ def destroy(txn: WriteTxn, volume: int, limit: int) -> bool:
     """Delete up to `limit` keys of any generation. Returns whether there was anything to delete."""
     if txn.get(keys.receipt_generation(volume)) is None:
         return False
-    _delete(txn, volume, _oldest(txn, volume, limit))
+    _delete(txn, volume, _oldest_keys(txn, volume, limit))
     return True
 
 
-def _stored(txn: ReadTxn, volume: int) -> Generation | None:
+def _stored_generation(txn: ReadTxn, volume: int) -> Generation | None:
     value = txn.get(keys.receipt_generation(volume))
     return None if value is None else decode_generation(value)
 
 
-def _current(txn: ReadTxn, volume: int, now_ns: int) -> Generation:
-    """The generation for new receipts, which may not be stored yet."""
-    if (stored := _stored(txn, volume)) is None:
+def _current_generation(txn: ReadTxn, volume: int, now_ns: int) -> Generation:
+    """Return the generation for new receipts, which may not be stored yet."""
+    if (stored := _stored_generation(txn, volume)) is None:
         return Generation(1, now_ns)
     return stored if now_ns < stored.began_ns + GENERATION_NS else Generation(stored.number + 1, now_ns)
 
 
-def _oldest(txn: ReadTxn, volume: int, limit: int) -> list[bytes]:
+def _oldest_keys(txn: ReadTxn, volume: int, limit: int) -> list[bytes]:
     return [key for key, _ in islice(txn.scan(keys.all_receipts(volume)), limit)]
 
 
-def _expired(txn: ReadTxn, volume: int, current: Generation, limit: int) -> list[bytes]:
-    return list(takewhile(lambda key: generation_of(key) < current.number - 1, _oldest(txn, volume, limit)))
+def _expired_keys(txn: ReadTxn, volume: int, current: Generation, limit: int) -> list[bytes]:
+    return list(takewhile(lambda key: generation_of(key) < current.number - 1, _oldest_keys(txn, volume, limit)))
 
 
 def _delete(txn: WriteTxn, volume: int, old_keys: list[bytes]) -> None:
-    """Delete keys, and the volume's generation with the last of them, so that an idle volume needs no more work."""
+    """Delete receipt keys. If none remain, delete the generation record too, so that an idle volume needs no more work."""
     for key in old_keys:
         txn.delete(key)
-    if not _oldest(txn, volume, 1):
+    if not _oldest_keys(txn, volume, 1):
         txn.delete(keys.receipt_generation(volume))
 
 

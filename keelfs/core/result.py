@@ -1,4 +1,7 @@
-"""The result of an operation. It is apart from entry.py, whose import would slow down every command that decodes a value."""
+"""The result of an operation.
+
+This is separate from entry.py, because importing that module would slow down every command that decodes a value.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,10 @@ from keelfs.core.model import Inode
 
 #: Locks granted to waiting sessions: (session, seq) of the SetLock that asked for each.
 Granted = tuple[tuple[int, int], ...]
-#: Trash directories in which an entry was added or removed, in their state after that, and the name of the entry.
+#: (directory, name) for each entry that was added to or removed from a trash directory. The directory is in its new state.
 Arrivals = tuple[tuple[Inode, bytes], ...]
-#: Inodes that lost a name although the operation did not name them, in their state after that, and the directory of that name.
+#: (inode, directory) for each inode that lost a name in that directory as a side effect of the operation. The inode is in its
+#: new state.
 Survivors = tuple[tuple[Inode, int], ...]
 
 
@@ -18,21 +22,21 @@ class Result(NamedTuple):
     """The result of an operation. If `errno` is not 0, only `detail` is set besides. Each operation's module says which fields
     it sets.
 
-    detail    of a refusal: its message; not stored, so only the first answer has it
-              of a clone or a rename that succeeded: its encoded Losses (inode/protection.py)
+    detail    for a refusal: the message; not stored, so only the first answer has it
+              for a successful clone or rename: the encoded Losses (inode/protection.py)
     inode     the inode that the operation concerns, after the operation
     parent    the directory of the (first) name, after the operation
-    parent2   rename: the target directory, if it is another one
+    parent2   rename: the target directory, if it differs from `parent`
     other     rename: the inode that was replaced or exchanged, after the operation
     existed   create: the file already existed
     first, count   allocate_ids: the numbers first .. first + count - 1; elsewhere as documented by the operation
-    arrivals  entries of the trash or of `.snapshots` that came or went: tells the leader which mounts to inform; not stored
+    arrivals  entries added to or removed from the trash or `.snapshots`, so that the leader can notify mounts; not stored
     survivors sweep: inodes that lost a name and stay, because they have other names or are open; not stored
     granted   locks granted to other sessions, which the leader notifies; not part of the sender's answer, so not stored with it
     parts     the results of a run's steps, or of a mirrored record's items; not stored
     damaged   the operation was refused or cut short because of damage, which may be on this node only; not stored either
     again     the operation was applied before, and this is its stored result
-    former_parent  link: the directory of the name that was the inode's only one; not stored
+    former_parent  link: the inode's previous parent, if it had only one name; not stored
     deleted   sweep: the inodes that no longer exist; not stored
     """
 

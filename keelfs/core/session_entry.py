@@ -1,4 +1,4 @@
-"""The operations on what the state keeps about clients. entry.py exports them."""
+"""The operations on sessions, claims and receipts. entry.py re-exports them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class OpenSession(Op):
     secret: bytes
     client: str
     identity: str = ""
-    wakes: int = 0  # a dormant session, to open instead of a new one
+    wakes: int = 0  # a dormant session to wake instead of opening a new one
     stateless: bool = False  # as in SessionRecord
 
 

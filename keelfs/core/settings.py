@@ -32,18 +32,18 @@ _FIELDS: Final = {
 #: How many snapshots a user other than root may create in a volume: the default, and the maximum.
 USER_SNAPSHOTS: Final = (16, 30_000)
 #: Fields that other parts use and that can be changed later. They are checked here, but not stored separately.
-_OTHERS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000), "user_snapshots": USER_SNAPSHOTS}
+_OTHER_FIELDS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000), "user_snapshots": USER_SNAPSHOTS}
 
 
 def parse_settings(text: str) -> StateSettings:
-    """The settings that the state machine uses; EINVAL if the text is not valid settings."""
+    """Validate the settings, and return the subset that the state machine uses. Raises EINVAL."""
     fields = parse_object(text)
     has_acl = fields.get("acl", True)
     if type(has_acl) is not bool:
-        raise FsError(errno.EINVAL, "settings_json: acl is true or false")
+        raise FsError(errno.EINVAL, "settings_json: acl must be true or false")
     if fields.get("durability", "async") not in DURABILITIES:
-        raise FsError(errno.EINVAL, f"settings_json: durability is one of {', '.join(DURABILITIES)}")
-    for name, bounds in _OTHERS.items():
+        raise FsError(errno.EINVAL, f"settings_json: durability must be one of {', '.join(DURABILITIES)}")
+    for name, bounds in _OTHER_FIELDS.items():
         _field(fields, name, *bounds)
     prices_in(fields)
     write_classes_in(fields)
@@ -53,21 +53,21 @@ def parse_settings(text: str) -> StateSettings:
 
 
 def user_snapshots(text: str) -> int:
-    """How many snapshots these settings allow each user other than root."""
+    """Return how many snapshots these settings allow each user other than root."""
     return _field(parse_object(text), "user_snapshots", *USER_SNAPSHOTS)
 
 
 def block_bytes_of(text: str) -> int:
-    """The size of a block under these settings."""
-    found = parse_object(text).get("block_bytes")
-    return found if isinstance(found, int) and found > 0 else BLOCK_BYTES
+    """Return the block size in bytes for these settings."""
+    block_bytes = parse_object(text).get("block_bytes")
+    return block_bytes if isinstance(block_bytes, int) and block_bytes > 0 else BLOCK_BYTES
 
 
 def prices_in(fields: dict[str, object]) -> dict[str, float]:
-    """The administrator's prices per GiB and month, by storage class; EINVAL if they are not valid."""
+    """Return the configured prices per GiB and month, by storage class. Raises EINVAL if they are invalid."""
     prices = fields.get("prices", {})
     if not isinstance(prices, dict) or len(prices) > _CLASSES_MAX:
-        raise FsError(errno.EINVAL, f"settings_json: prices is an object with at most {_CLASSES_MAX} storage classes")
+        raise FsError(errno.EINVAL, f"settings_json: prices must be an object with at most {_CLASSES_MAX} storage classes")
     for name, price in prices.items():
         if not CLASS_NAME.fullmatch(name) or type(price) not in (int, float) or not 0 <= price <= _PRICE_MAX:
             raise FsError(errno.EINVAL, f"a price needs the name of a storage class, and a number from 0 to {_PRICE_MAX}")
@@ -75,15 +75,15 @@ def prices_in(fields: dict[str, object]) -> dict[str, float]:
 
 
 def write_classes_in(fields: dict[str, object]) -> list[str]:
-    """The storage classes that policies have named for new data (lifecycle/new_data.py); EINVAL if they are not valid."""
+    """Return the storage classes that policies use for new data (lifecycle/new_data.py). Raises EINVAL if they are invalid."""
     names = fields.get("write_classes", [])
-    if not isinstance(names, list) or len(names) > _CLASSES_MAX or not all(isinstance(one, str) for one in names):
-        raise FsError(errno.EINVAL, f"settings_json: write_classes is a list of at most {_CLASSES_MAX} storage classes")
+    if not isinstance(names, list) or len(names) > _CLASSES_MAX or not all(isinstance(name, str) for name in names):
+        raise FsError(errno.EINVAL, f"settings_json: write_classes must be a list of at most {_CLASSES_MAX} storage classes")
     return names
 
 
 def parse_object(text: str) -> dict[str, object]:
-    """The fields of the settings; EINVAL if the text is not a JSON object."""
+    """Parse the settings into a dict. Raises EINVAL if the text is not a JSON object."""
     # Deep nesting raises RecursionError at a depth that depends on the caller's stack, so it is refused before parsing.
     if len(text) > SETTINGS_MAX or text.count("[") + text.count("{") > _BRACKETS_MAX:
         raise FsError(errno.EINVAL, "settings_json is too long or too deep")
@@ -97,8 +97,8 @@ def parse_object(text: str) -> dict[str, object]:
     return fields
 
 
-def _field(fields: dict[str, object], name: str, default: int, greatest: int) -> int:
+def _field(fields: dict[str, object], name: str, default: int, maximum: int) -> int:
     value = fields.get(name, default)
-    if type(value) is not int or not 0 <= value <= greatest:
-        raise FsError(errno.EINVAL, f"settings_json: {name} is a whole number from 0 to {greatest}")
+    if type(value) is not int or not 0 <= value <= maximum:
+        raise FsError(errno.EINVAL, f"settings_json: {name} must be a whole number from 0 to {maximum}")
     return value

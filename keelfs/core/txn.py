@@ -14,10 +14,10 @@ from typing import Protocol
 
 class ReadTxn(Protocol):
     def get(self, key: bytes, /) -> bytes | None:
-        """The value under `key`, or None."""
+        """Return the value under `key`, or None."""
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        """Pairs whose key starts with `prefix`, in key order; with `after`, only keys greater than it.
+        """Yield the pairs whose key starts with `prefix`, in key order; with `after`, only keys greater than it.
 
         `prefix` is at least one byte. The iterator sees the state as of the call; a write while it is open is an error
         of the caller (collect first, then write).

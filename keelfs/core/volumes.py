@@ -23,20 +23,20 @@ from keelfs.core.snapshots import history
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Concerns every cluster that has any part of the state.
+#: The pseudo volume of cluster-wide operations and keys. Every mirror has these, whichever volumes it mirrors.
 CLUSTER: Final = 0
 
-#: A volume that the operation is about to create.
+#: The pseudo volume of an operation that creates a volume.
 NEW: Final = 2**32 - 1
 
-#: Keys that are read at a time.
+#: The number of keys to read at a time.
 _PAGE: Final = 5000
 
 # --- operations -------------------------------------------------------------------------------------------------------
 
 
-# Each returns the volume that an operation of the service itself concerns (its `volume`): NEW for one that creates a volume,
-# CLUSTER for none, also if the operation would change nothing.
+# A declaration's `volume` names one of these functions. Each returns the volume of an operation that the service proposes:
+# NEW if the operation creates a volume, and CLUSTER if it concerns no volume or would change nothing.
 
 
 def none(txn: ReadTxn, op: ops.Op) -> int:
@@ -69,7 +69,7 @@ def of_used(txn: ReadTxn, op: ops.NoteReads) -> int:
 
 
 def of_slices(txn: ReadTxn, op: ops.FinishDeletes) -> int:
-    return _first(of_key(txn, keys.pending_deletion(one)) for one in op.slices)
+    return _first(of_key(txn, keys.pending_deletion(number)) for number in op.slices)
 
 
 def of_session(txn: ReadTxn, op: ops.CloseSession | ops.SetClaims) -> int:
@@ -82,22 +82,26 @@ def of_clone(txn: ReadTxn, op: ops.DropClone) -> int:
 
 def of_keys(txn: ReadTxn, op: ops.Repair) -> int:
     try:
-        found = {of_key(txn, key) for key in (*[one.key for one in op.changes], *[one.key for one in op.corrections])}
-    except CorruptState:  # the damaged value does not tell its volume
+        repaired_keys = [change.key for change in op.changes] + [correction.key for correction in op.corrections]
+        volume_ids = {of_key(txn, key) for key in repaired_keys}
+    except CorruptState:  # the volume cannot be read from a damaged value
         return CLUSTER
-    return found.pop() if len(found) == 1 else CLUSTER
+    return volume_ids.pop() if len(volume_ids) == 1 else CLUSTER
 
 
-def _first(found: Iterable[int]) -> int:
-    return next((volume for volume in found if volume != CLUSTER), CLUSTER)
+def _first(volume_ids: Iterable[int]) -> int:
+    return next((volume for volume in volume_ids if volume != CLUSTER), CLUSTER)
 
 
 # --- keys -------------------------------------------------------------------------------------------------------------
 
 
 def of_key(txn: ReadTxn, key: bytes, value: bytes | None = None) -> int:
-    """The volume that a key belongs to. CLUSTER if it belongs to none, or if only the chunks tell (keys.INLINE,
-    keys.SLICE_REFS, keys.DIGESTS). `value` None: use the one in the state."""
+    """Return the volume that a key belongs to, or CLUSTER if it belongs to none.
+
+    keys.INLINE, keys.SLICE_REFS and keys.DIGESTS also give CLUSTER, because only the chunks that use a slice determine its
+    volume. If `value` is None, it is read from the state.
+    """
     rule = _OWNERS.get(key[:1])
     if rule is None:
         return CLUSTER
@@ -116,15 +120,15 @@ def _of_session(txn: ReadTxn, session: int) -> int:
     return CLUSTER if value is None else codec.decode_acked(value).volume
 
 
-def _inodes(txn: ReadTxn, key: bytes, value: bytes) -> int:
+def _by_inode(txn: ReadTxn, key: bytes, value: bytes) -> int:
     return _of_inode(txn, keys.number_at(key))
 
 
-def _sessions(txn: ReadTxn, key: bytes, value: bytes) -> int:
+def _by_session(txn: ReadTxn, key: bytes, value: bytes) -> int:
     return _of_session(txn, keys.number_at(key))
 
 
-def _volumes(txn: ReadTxn, key: bytes, value: bytes) -> int:
+def _by_volume(txn: ReadTxn, key: bytes, value: bytes) -> int:
     return keys.short_at(key, 1)
 
 
@@ -132,88 +136,89 @@ def _acl(txn: ReadTxn, key: bytes, value: bytes) -> int:
     return codec.decode_acl(value).volume
 
 
-#: In order of deletion: a key that determines the volume of another one is deleted after it.
+#: For each prefix, the function that finds a key's volume. The prefixes are in deletion order: a key that determines the volume
+#: of another key is deleted after it.
 _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.VERSION: lambda txn, key, value: history.decode_saved(value).volume,
     keys.CHANGED: lambda txn, key, value: codec.decode_count(value),
     keys.HISTORY: lambda txn, key, value: history.decode(value).volume,
-    **dict.fromkeys((keys.SNAPSHOT, keys.SNAPSHOT_NAME, keys.SNAPSHOT_AGE, keys.SNAPSHOT_HEAD), _volumes),
-    **dict.fromkeys((keys.SNAPSHOT_SPACE, keys.DELETED_SNAPSHOT, keys.SCHEDULE), _volumes),
-    keys.CHUNK: _inodes,
-    keys.DENTRY: _inodes,
-    keys.LISTING: _inodes,
-    keys.XATTR: _inodes,
-    keys.SYMLINK: _inodes,
-    keys.LINK: _inodes,
-    keys.BACKLOG: _inodes,
-    keys.ORPHAN: _inodes,
-    keys.TREE: _inodes,
-    keys.REMOVAL: _inodes,
+    **dict.fromkeys((keys.SNAPSHOT, keys.SNAPSHOT_NAME, keys.SNAPSHOT_AGE, keys.SNAPSHOT_HEAD), _by_volume),
+    **dict.fromkeys((keys.SNAPSHOT_SPACE, keys.DELETED_SNAPSHOT, keys.SCHEDULE), _by_volume),
+    keys.CHUNK: _by_inode,
+    keys.DENTRY: _by_inode,
+    keys.LISTING: _by_inode,
+    keys.XATTR: _by_inode,
+    keys.SYMLINK: _by_inode,
+    keys.LINK: _by_inode,
+    keys.BACKLOG: _by_inode,
+    keys.ORPHAN: _by_inode,
+    keys.TREE: _by_inode,
+    keys.REMOVAL: _by_inode,
     keys.QUEUE: lambda txn, key, value: of_key(txn, keys.budget(key[1:-8])),
     keys.BUDGET: lambda txn, key, value: budgets.decode_budget(value).volume,
-    keys.LOCKS: _inodes,
+    keys.LOCKS: _by_inode,
     keys.INODE: lambda txn, key, value: codec.decode_inode(keys.number_at(key), value).volume,
-    keys.RESULT: _sessions,
-    keys.CLAIM: _sessions,
-    keys.LATE_WRITES: _sessions,
-    keys.INODE_ALLOCATION: _sessions,
-    keys.SLICE_ALLOCATION: _sessions,
+    keys.RESULT: _by_session,
+    keys.CLAIM: _by_session,
+    keys.LATE_WRITES: _by_session,
+    keys.INODE_ALLOCATION: _by_session,
+    keys.SLICE_ALLOCATION: _by_session,
     keys.SLICE_USES: lambda txn, key, value: _of_session(txn, slice_uses.session_of(value)),
-    keys.LOCKED_BY: _sessions,
-    keys.LOCK_WAIT: _sessions,
-    keys.LOCK_COUNT: _sessions,
+    keys.LOCKED_BY: _by_session,
+    keys.LOCK_WAIT: _by_session,
+    keys.LOCK_COUNT: _by_session,
     keys.CLONE: lambda txn, key, value: codec.decode_clone(value).volume,
-    keys.SESSION: _sessions,
+    keys.SESSION: _by_session,
     keys.SESSION_ACKED: lambda txn, key, value: codec.decode_acked(value).volume,
     keys.ACL_NUMBER: lambda txn, key, value: of_key(txn, keys.acl(codec.decode_counter(value))),
     keys.ACL: _acl,
-    keys.CLASS_CHANGE: _volumes,
+    keys.CLASS_CHANGE: _by_volume,
     keys.SLICE_CLASS: lambda txn, key, value: slice_classes.decode(value).volume,
     keys.DELETE_QUEUE: lambda txn, key, value: codec.decode_pending_deletion(value).volume,
     keys.VOLUME_NAME: lambda txn, key, value: codec.decode_count(value),
-    keys.VOLUME: _volumes,
-    keys.LEDGER: _volumes,
-    keys.USE_PAGE: _volumes,
-    keys.CLOCK_STEPS: _volumes,
-    keys.RECEIPT: _volumes,
-    keys.RECEIPT_GENERATION: _volumes,
-    keys.OWNER: _volumes,
-    keys.POLICY: _volumes,
-    keys.LIMITED: _volumes,
-    keys.JUNCTION: _volumes,
-    keys.LOAD: _volumes,
-    keys.TRASH: _volumes,
-    keys.QUARANTINE: _volumes,
+    keys.VOLUME: _by_volume,
+    keys.LEDGER: _by_volume,
+    keys.USE_PAGE: _by_volume,
+    keys.CLOCK_STEPS: _by_volume,
+    keys.RECEIPT: _by_volume,
+    keys.RECEIPT_GENERATION: _by_volume,
+    keys.OWNER: _by_volume,
+    keys.POLICY: _by_volume,
+    keys.LIMITED: _by_volume,
+    keys.JUNCTION: _by_volume,
+    keys.LOAD: _by_volume,
+    keys.TRASH: _by_volume,
+    keys.QUARANTINE: _by_volume,
     keys.MOVE: lambda txn, key, value: keys.short_at(key, 2),
 }
-#: Of all keys that tell their volume, in order of deletion.
+#: The prefixes of all keys whose volume can be determined, in deletion order.
 PREFIXES: Final = tuple(_OWNERS)
 
 
 def narrowed(prefix: bytes, volume: int) -> bytes:
-    """The longest prefix that all keys of this kind and volume have."""
-    return prefix + volume.to_bytes(4) if _OWNERS[prefix] is _volumes else prefix
+    """Return the longest prefix that is common to all of a volume's keys of this kind."""
+    return prefix + volume.to_bytes(4) if _OWNERS[prefix] is _by_volume else prefix
 
 
 def keep_only(txn: WriteTxn, volumes: Collection[int]) -> Iterator[None]:
     """Remove all other volumes from the state, step by step. Between two steps the caller may commit."""
-    kept = {CLUSTER, *volumes}
+    retained_volumes = {CLUSTER, *volumes}
     for prefix in _OWNERS:
         after = b""
         while pairs := list(islice(txn.scan(prefix, after), _PAGE)):
             after = pairs[-1][0]
             for key, value in pairs:
-                if of_key(txn, key, value) not in kept:
+                if of_key(txn, key, value) not in retained_volumes:
                     drop(txn, key, value)
             yield
 
 
 def drop(txn: WriteTxn, key: bytes, value: bytes) -> None:
-    """Delete a key of a volume that leaves this state. A chunk takes the keys of its slices along, but frees no objects."""
-    for held in extents.slices(history.chunk_of(key, value) or extents.EMPTY):
-        for other in (keys.inline(held.slice), keys.slice_refs(held.slice), keys.digests(held.slice)):
-            if txn.get(other) is not None:
-                txn.delete(other)
+    """Delete a key of a volume that leaves this state. For a chunk, delete its slices' keys too, but free no objects."""
+    for slice_ref in extents.slices(history.chunk_of(key, value) or extents.EMPTY):
+        for slice_key in (keys.inline(slice_ref.slice), keys.slice_refs(slice_ref.slice), keys.digests(slice_ref.slice)):
+            if txn.get(slice_key) is not None:
+                txn.delete(slice_key)
     txn.delete(key)
 
 
@@ -228,12 +233,12 @@ def drop_record(txn: WriteTxn, volume: int) -> None:
 
 
 def counters(txn: ReadTxn) -> tuple[int, ...]:
-    """The next number of each kind, in the order of keys.FIRST_NUMBER."""
+    """Return the next number of each kind, in the order of keys.FIRST_NUMBER."""
     return tuple([numbers.counter(txn, key) for key in keys.FIRST_NUMBER])
 
 
-def set_counters(txn: WriteTxn, wanted: Sequence[int]) -> None:
+def set_counters(txn: WriteTxn, next_numbers: Sequence[int]) -> None:
     """Set the counters to the values that they have in another cluster."""
-    for key, number in zip(keys.FIRST_NUMBER, wanted, strict=True):
+    for key, number in zip(keys.FIRST_NUMBER, next_numbers, strict=True):
         if numbers.counter(txn, key) != number:
             txn.put(key, codec.encode_counter(number))

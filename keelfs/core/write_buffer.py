@@ -1,4 +1,4 @@
-"""A write buffer: writes that reach the state all together or not at all.
+"""A write buffer, whose writes reach the state either all together or not at all.
 
 Most operations check first and then write, so they need no buffer. An operation that adds thousands of records, each of which
 may refer to an earlier one, buffers its writes until nothing can be refused any more. So does one that may fail half-way.
@@ -18,7 +18,7 @@ _ABSENT: Final = b"absent"  # compared by identity
 
 
 class WriteBuffer:
-    """A nested transaction: a WriteTxn whose writes reach the one below with `commit`. To discard them, drop the buffer."""
+    """A nested transaction. `commit` passes its writes to the underlying WriteTxn; to discard them, drop the buffer."""
 
     __slots__ = ("_changes", "_ordered", "_txn", "delete", "put")
 
@@ -27,7 +27,7 @@ class WriteBuffer:
         changes: dict[bytes, bytes | None] = {}
         self._changes = changes
         self._ordered: list[bytes] = []  # the keys of `_changes` at the last scan, sorted
-        # Not methods, which would take three times as long.
+        # `put` and `delete` are attributes, because methods would take three times as long.
         self.put: Callable[[bytes, bytes], None] = changes.__setitem__
         self.delete: Callable[[bytes], None] = lambda key: changes.__setitem__(key, None)
 
@@ -45,7 +45,7 @@ class WriteBuffer:
         return merge([(key, changes[key]) for key in ordered[start:end]], self._txn.scan(prefix, after))
 
     def commit(self) -> None:
-        """Write the last value of each changed key to the transaction below. The buffer can be used again."""
+        """Write the last value of each changed key to the underlying transaction. The buffer can be used again."""
         for key, value in self._changes.items():
             if value is None:
                 self._txn.delete(key)
@@ -81,7 +81,7 @@ class RecordingBuffer(WriteBuffer):
 
 
 def write_all(txn: WriteTxn, writes: Iterable[bytes]) -> None:
-    """Execute writes that have the form of the chain digest."""
+    """Apply writes in the chain digest's form: a flat sequence of `key, value` for a put and `DELETED, key` for a delete."""
     strings = iter(writes)
     for key, value in zip(strings, strings, strict=True):
         if key == DELETED:
@@ -91,16 +91,16 @@ def write_all(txn: WriteTxn, writes: Iterable[bytes]) -> None:
 
 
 def merge(changes: Iterable[tuple[bytes, bytes | None]], below: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """The pairs below with the changes applied. Both inputs are in key order."""
-    held = next(below, None)
+    """Yield the pairs of `below` with `changes` applied, where None deletes a key. Both inputs must be in key order."""
+    pair = next(below, None)
     for key, value in changes:
-        while held is not None and held[0] < key:
-            yield held
-            held = next(below, None)
-        if held is not None and held[0] == key:
-            held = next(below, None)
+        while pair is not None and pair[0] < key:
+            yield pair
+            pair = next(below, None)
+        if pair is not None and pair[0] == key:
+            pair = next(below, None)
         if value is not None:
             yield key, value
-    while held is not None:
-        yield held
-        held = next(below, None)
+    while pair is not None:
+        yield pair
+        pair = next(below, None)

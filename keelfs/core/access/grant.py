@@ -45,16 +45,16 @@ class Role(enum.StrEnum):
 class Grant:
     """One right of one identity. `decode` returns only valid ones."""
 
-    name: str  # in the certificate
+    name: str  # the name in the certificate
     role: Role
     volume: str = ""  # a name, or ALL_VOLUMES
     path: bytes = b""  # below the volume's root, without "/" at either end
     mode: Mode = Mode.READ_WRITE
     users: tuple[int, ...] = ()  # empty: any user, with any groups
     groups: tuple[int, ...] = ()  # the first one is the default group
-    squash: bool = False  # every caller acts as the only one of `users`
+    squash: bool = False  # every caller is mapped to the single user in `users`
     quotas: bool = False  # may set the quotas of directories below `path`
-    sessions: int = 0  # at a time; 0: the server's default
+    sessions: int = 0  # the maximum number of concurrent sessions; 0: the server's default
     networks: tuple[str, ...] = ()  # source addresses in CIDR notation; empty: any
     expires_s: int = 0  # since the epoch; 0: never
     snapshots: bool = False  # may create, delete and hold snapshots inside `path`; a plain grant always may
@@ -74,8 +74,8 @@ class Grant:
         """Whether this is a mount grant for `path` or a directory above it. It compares names, and reads no state."""
         if self.role is not Role.MOUNT or self.volume not in (volume, ALL_VOLUMES):
             return False
-        own, asked = components(self.path), components(path)
-        return not own or (asked[: len(own)] == own and b".." not in asked)
+        grant_names, path_names = components(self.path), components(path)
+        return not grant_names or (path_names[: len(grant_names)] == grant_names and b".." not in path_names)
 
     def has_expired(self, now_s: float) -> bool:
         return 0 < self.expires_s <= now_s
@@ -93,13 +93,16 @@ class Grant:
 
 
 def components(path: bytes) -> list[bytes]:
-    """The names in a path."""
+    """Split a path into its names, omitting empty names and "."."""
     return [name for name in path.split(b"/") if name not in (b"", b".")]
 
 
 def intersect(grant: Grant, limit: Grant) -> Grant | None:
-    """What two mount grants that cover the same directory both allow there; None if they have no user or group in common. The
-    caller checks the source addresses and the expiry of `limit`."""
+    """Return the intersection of two mount grants that cover the same directory.
+
+    Returns None if they have no user or no group in common. The caller must check the source addresses and the expiry of
+    `limit`.
+    """
     users, groups = _common(grant.users, limit.users), _common(grant.groups, limit.groups)
     if grant.users and not (users and groups):
         return None
@@ -116,21 +119,22 @@ def intersect(grant: Grant, limit: Grant) -> Grant | None:
     )
 
 
-def _common(allowed: tuple[int, ...], wanted: tuple[int, ...]) -> tuple[int, ...]:
-    return tuple([number for number in wanted if number in allowed]) if allowed and wanted else allowed or wanted
+def _common(allowed: tuple[int, ...], limit: tuple[int, ...]) -> tuple[int, ...]:
+    """Intersect two tuples of IDs, where an empty tuple means any ID."""
+    return tuple([number for number in limit if number in allowed]) if allowed and limit else allowed or limit
 
 
 # --- the encoding -----------------------------------------------------------------------------------------------------
 
 
 def to_fields(grant: Grant) -> dict[str, Any]:
-    """The grant as a JSON object."""
-    found = {one.name: value for one in fields(grant) if (value := getattr(grant, one.name)) != one.default}
-    return found | ({"path": grant.path.decode("utf-8", "surrogateescape")} if grant.path else {})
+    """Convert a grant to a JSON object, omitting the fields that have their default values."""
+    json_fields = {field.name: value for field in fields(grant) if (value := getattr(grant, field.name)) != field.default}
+    return json_fields | ({"path": grant.path.decode("utf-8", "surrogateescape")} if grant.path else {})
 
 
 def encode(grant: Grant) -> str:
-    """The grant as JSON text, in ASCII and on one line."""
+    """Encode a grant as JSON text, in ASCII and on one line."""
     return json.dumps(to_fields(grant), separators=(",", ":"))
 
 
@@ -144,12 +148,12 @@ def decode(text: str | bytes) -> Grant:
         raise _invalid("it is not JSON") from error
 
 
-def from_fields(given: object) -> Grant:
-    """The grant in a JSON object. Raises FsError(EINVAL)."""
-    if not isinstance(given, dict) or not {"name", "role"} <= given.keys() <= _READERS.keys():
-        raise _invalid(f"it needs a name and a role, and has no other fields than {', '.join(_READERS)}")
+def from_fields(json_fields: object) -> Grant:
+    """Build a grant from a parsed JSON object. Raises FsError(EINVAL)."""
+    if not isinstance(json_fields, dict) or not {"name", "role"} <= json_fields.keys() <= _READERS.keys():
+        raise _invalid(f"it needs a name and a role, and may only have the fields {', '.join(_READERS)}")
     values = {}
-    for field, value in given.items():
+    for field, value in json_fields.items():
         try:
             values[field] = _READERS[field](value)
         except ValueError as error:
@@ -174,8 +178,8 @@ def _require_consistent(grant: Grant) -> None:
         raise _invalid("squashing needs exactly one user")
 
 
-def _invalid(why: str) -> FsError:
-    return FsError(errno.EINVAL, f"the grant is not valid: {why}")
+def _invalid(reason: str) -> FsError:
+    return FsError(errno.EINVAL, f"the grant is not valid: {reason}")
 
 
 def _typed(kind: type, value: object) -> Any:
@@ -207,26 +211,26 @@ def _network(value: object) -> str:
     return str(ipaddress.ip_network(_typed(str, value).partition("%")[0]))
 
 
-def _several(read: Callable[[object], object], most: int, values: object) -> tuple[object, ...]:
-    if not isinstance(values, list | tuple) or len(values) > most:
-        raise ValueError(f"use a list with at most {most} items")
+def _list_of(read: Callable[[object], object], max_count: int, values: object) -> tuple[object, ...]:
+    if not isinstance(values, list | tuple) or len(values) > max_count:
+        raise ValueError(f"use a list with at most {max_count} items")
     return tuple(dict.fromkeys(map(read, values)))
 
 
-#: Each raises ValueError.
+#: The parser of each field. Each raises ValueError for an invalid value.
 _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     "name": _name,
     "role": Role,
     "volume": lambda value: _typed(str, value),
     "path": _path,
     "mode": Mode,
-    "users": lambda value: _several(_number, USERS_MAX, value),
-    "groups": lambda value: _several(_number, GROUPS_MAX, value),
-    "barring": lambda value: _several(_number, 2 * GROUPS_MAX, value),
+    "users": lambda value: _list_of(_number, USERS_MAX, value),
+    "groups": lambda value: _list_of(_number, GROUPS_MAX, value),
+    "barring": lambda value: _list_of(_number, 2 * GROUPS_MAX, value),
     "squash": lambda value: _typed(bool, value),
     "quotas": lambda value: _typed(bool, value),
     "snapshots": lambda value: _typed(bool, value),
     "sessions": _number,
-    "networks": lambda value: _several(_network, NETWORKS_MAX, value),
+    "networks": lambda value: _list_of(_network, NETWORKS_MAX, value),
     "expires_s": lambda value: _number(value, _YEAR_9999_S),
 }

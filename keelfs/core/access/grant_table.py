@@ -2,8 +2,8 @@
 
     GRANTS    version u8 | one line for each grant of the identity (grant.py)
 
-A new cluster needs an administrator. So the client `admin` has the role admin as long as it has no key. If its last grant is
-revoked, an empty value stays.
+A new cluster needs an administrator, so the identity `admin` has the role admin as long as the state has no record for it. When
+its last grant is revoked, an empty record remains, so that this default does not apply again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 FIRST_ADMIN: Final = Grant("admin", Role.ADMIN)
-GRANTS_MAX: Final = 64  # of one identity
+GRANTS_MAX: Final = 64  # per identity
 EMPTY: Final = b"\x01"
 
 
@@ -30,16 +30,16 @@ EMPTY: Final = b"\x01"
 def decode(key: bytes, value: bytes) -> tuple[Grant, ...]:
     """Decode the stored grants of one identity. Raises CorruptState."""
     try:
-        found = tuple(map(grants.decode, value[1:].splitlines()))
+        decoded = tuple(map(grants.decode, value[1:].splitlines()))
     except FsError as error:
         raise CorruptState(f"the grants of {key[1:]!r} cannot be read: {error.detail}") from error
-    if value[:1] != EMPTY or any(keys.grants(one.name) != key for one in found):
-        raise CorruptState(f"the grants of {key[1:]!r} have an unknown format, or another name")
-    return found
+    if value[:1] != EMPTY or any(keys.grants(grant.name) != key for grant in decoded):
+        raise CorruptState(f"the grants of {key[1:]!r} have an unknown format, or belong to another identity")
+    return decoded
 
 
 def of_name(txn: ReadTxn, name: str) -> tuple[Grant, ...]:
-    """The grants of an identity, expired ones included. A damaged record allows nothing; `fsck` reports it (I1)."""
+    """Return an identity's grants, including expired ones. A damaged record allows nothing; `fsck` reports it (I1)."""
     if not grants.NAME.fullmatch(name):
         return ()
     key = keys.grants(name)
@@ -53,41 +53,47 @@ def of_name(txn: ReadTxn, name: str) -> tuple[Grant, ...]:
 
 
 def by_default(name: str) -> tuple[Grant, ...]:
-    """The grants of an identity without a key."""
+    """Return the grants of an identity that has no record in the state."""
     return (FIRST_ADMIN,) if name == FIRST_ADMIN.name else ()
 
 
 def every(txn: ReadTxn) -> Iterator[Grant]:
-    """All grants, by name."""
+    """Yield all grants, ordered by identity."""
     names = {key[1:].decode("latin-1") for key, _ in txn.scan(keys.GRANTS)}
     for name in sorted(names | {FIRST_ADMIN.name}):
         yield from of_name(txn, name)
 
 
 def add(txn: WriteTxn, _ctx: Context, op: AddGrant) -> Result:
-    """Add a grant, or replace the one with its subject (result: existed). EINVAL if it is invalid, E2BIG for too many."""
+    """Add a grant, or replace the grant with the same subject, in which case the result has `existed` set.
+
+    Raises EINVAL if the grant is invalid, and E2BIG if the identity has too many.
+    """
     new = grants.decode(op.grant_json)
     old = of_name(txn, new.name)
-    kept = [one for one in old if one.subject != new.subject]
-    if len(kept) >= GRANTS_MAX:
+    others = [grant for grant in old if grant.subject != new.subject]
+    if len(others) >= GRANTS_MAX:
         raise FsError(errno.E2BIG, f"{new.name} has {GRANTS_MAX} grants, which is the limit; revoke one, or use tokens")
-    _store(txn, new.name, [*kept, new])
-    return Result(existed=len(kept) < len(old))
+    _store(txn, new.name, [*others, new])
+    return Result(existed=len(others) < len(old))
 
 
 def revoke(txn: WriteTxn, _ctx: Context, op: RevokeGrant) -> Result:
-    """Revoke one of a name's grants, or all if no role is given. Result: their count. ENOENT if there was none."""
+    """Revoke one of an identity's grants, or all of them if no role is given.
+
+    The result's `count` is the number of revoked grants. Raises ENOENT if none matches.
+    """
     old = of_name(txn, op.name)
-    kept = [one for one in old if op.role and one.subject != (op.role, op.volume_name, op.path)]
-    if len(kept) == len(old):
+    remaining = [grant for grant in old if op.role and grant.subject != (op.role, op.volume_name, op.path)]
+    if len(remaining) == len(old):
         raise FsError(errno.ENOENT, f"{op.name[:80]!r} has no such grant; `keelfs grant list` shows all")
-    _store(txn, op.name, kept)
-    return Result(count=len(old) - len(kept))
+    _store(txn, op.name, remaining)
+    return Result(count=len(old) - len(remaining))
 
 
-def _store(txn: WriteTxn, name: str, kept: list[Grant]) -> None:
-    if kept or name == FIRST_ADMIN.name:
-        lines = [grants.encode(one) for one in sorted(kept, key=lambda one: one.subject)]
+def _store(txn: WriteTxn, name: str, new_grants: list[Grant]) -> None:
+    if new_grants or name == FIRST_ADMIN.name:
+        lines = [grants.encode(grant) for grant in sorted(new_grants, key=lambda grant: grant.subject)]
         txn.put(keys.grants(name), EMPTY + "\n".join(lines).encode())
     else:
         txn.delete(keys.grants(name))

@@ -1,4 +1,4 @@
-"""The tokens that were revoked, until they have expired.
+"""The list of revoked tokens. Each token stays on it until it has expired.
 
 A token's ID is ISSUER/DIGEST, with 32 hex digits. The first two of them divide an issuer's tokens into buckets. A revocation
 reads only its own bucket, both to count the tokens and to remove the expired ones.
@@ -21,10 +21,10 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 ID: Final = re.compile(r"[a-z0-9-]{1,32}/[0-9a-f]{32}")
 ID_BYTES_MAX: Final = 65
-_DIGITS_IN_BUCKET: Final = 30  # those after the two that select it
-#: With this many in each bucket, an issuer can revoke about 50,000 tokens before one is full.
+_DIGITS_IN_BUCKET: Final = 30  # the digits after the two that select the bucket
+#: The maximum number of tokens in a bucket. An issuer can revoke about 50,000 tokens before any bucket is full.
 BUCKET_MAX: Final = 256
-#: How long a token stays after its expiry. Another node's clock may be behind.
+#: How long a revocation is kept after the token's expiry, because another node's clock may be behind.
 KEPT_S: Final = 24 * 3600
 
 
@@ -34,28 +34,28 @@ def contains(txn: ReadTxn, token_id: str) -> bool:
 
 def has_capacity(txn: ReadTxn, token_id: str, now_s: int) -> bool:
     """Whether this token's revocation stays within its issuer's limit."""
-    return contains(txn, token_id) or sum(not is_over for _, is_over in _bucket(txn, token_id, now_s)) < BUCKET_MAX
+    return contains(txn, token_id) or sum(not is_expired for _, is_expired in _bucket(txn, token_id, now_s)) < BUCKET_MAX
 
 
 def revoke(txn: WriteTxn, _ctx: Context, op: RevokeToken) -> Result:
-    """Record a revocation (result: existed). EINVAL for an invalid ID."""
+    """Record a revocation. The result has `existed` set if the token was already revoked. Raises EINVAL for an invalid ID."""
     if not ID.fullmatch(op.token):
         raise FsError(errno.EINVAL, "this is not the ID of a token")
     existed = contains(txn, op.token)
-    for key in [key for key, is_over in _bucket(txn, op.token, op.now_s) if is_over]:
+    for key in [key for key, is_expired in _bucket(txn, op.token, op.now_s) if is_expired]:
         txn.delete(key)
     txn.put(keys.revoked_token(op.token), codec.encode_counter(op.expires_s))
     return Result(existed=existed)
 
 
 def expiry_of(value: bytes) -> int:
-    """When a revoked token expires. With a damaged record, it stays revoked."""
+    """Return a revoked token's expiry in seconds. A damaged record never expires, so its token stays revoked."""
     with contextlib.suppress(CorruptState):
         return codec.decode_counter(value)
     return 2**63
 
 
 def _bucket(txn: ReadTxn, token_id: str, now_s: int) -> Iterator[tuple[bytes, bool]]:
-    """The keys in a token's bucket, each with whether it may be removed."""
+    """Yield each key in a token's bucket, and whether it has expired and may be removed."""
     for key, value in islice(txn.scan(keys.revoked_token(token_id[:-_DIGITS_IN_BUCKET])), 4 * BUCKET_MAX):
         yield key, expiry_of(value) + KEPT_S < now_s

@@ -1,1 +1,1 @@
-"""What concerns the state as a whole: its format, forks, mirrors, and which cluster owns the data."""
+"""Cluster-wide parts of the state: its format, forks, mirrors, and which cluster owns the data."""

@@ -3,7 +3,7 @@
     BACKUPS     version u8 | JSON of BackupSettings, with the key in hexadecimal
     REHEARSAL   version u8 | JSON of a Rehearsal
 
-The settings are part of the catalog, so all Raft groups have the same.
+The settings are part of the catalog, so all Raft groups share them.
 """
 
 from __future__ import annotations
@@ -28,8 +28,11 @@ TEXT_MAX: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class BackupSettings:
-    """Where backups go. `archive`: their ID in `store`, which outlasts restores. `secret`: the recovery key. `since_s`: when
-    the archive was created. All are empty after an administrator has turned backups off."""
+    """The destination and key of the cluster's backups. All fields are empty after an administrator has turned backups off.
+
+    `archive` is the archive's ID in `store`, which stays the same across restores. `secret` is the recovery key, and `since_s`
+    the time at which the archive was created.
+    """
 
     archive: str = ""
     store: str = ""
@@ -42,7 +45,10 @@ class BackupSettings:
 
 @dataclass(frozen=True, slots=True)
 class Rehearsal:
-    """A rehearsal's result. `error`: what a restore would lack. `warning`: what was not checked, or may do harm later."""
+    """The result of a rehearsal.
+
+    `error` describes what a restore would lack. `warning` describes what was not checked, or may cause problems later.
+    """
 
     at_s: int = 0
     error: str = ""
@@ -50,13 +56,13 @@ class Rehearsal:
 
 
 def settings(txn: ReadTxn) -> BackupSettings | None:
-    """The settings; None if backups were never set up. Raises CorruptState."""
+    """Return the backup settings, or None if backups were never set up. Raises CorruptState."""
     value = txn.get(keys.BACKUPS)
     return None if value is None else decode_settings(value)
 
 
 def archive_id(txn: ReadTxn) -> str:
-    """The ID of the cluster's archive; empty if it has none, or the settings are damaged."""
+    """Return the ID of the cluster's archive, or "" if there is none or the settings are damaged."""
     try:
         return (settings(txn) or BackupSettings()).archive
     except CorruptState:
@@ -67,14 +73,17 @@ def archive_id(txn: ReadTxn) -> str:
 def decode_settings(value: bytes) -> BackupSettings:
     """Decode the stored backup settings. Raises CorruptState."""
     try:
-        found = _fields(value)
-        return BackupSettings(str(found["archive"]), str(found["store"]), bytes.fromhex(found["secret"]), int(found["since_s"]))
+        fields = _fields(value)
+        return BackupSettings(
+            str(fields["archive"]), str(fields["store"]), bytes.fromhex(fields["secret"]), int(fields["since_s"])
+        )
     except (ValueError, TypeError, KeyError) as error:
-        raise CorruptState("the settings of backups cannot be read") from error  # the cause may quote the key
+        # The message omits the cause, because that may quote the recovery key.
+        raise CorruptState("the settings of backups cannot be read") from error
 
 
 def rehearsal(txn: ReadTxn) -> Rehearsal:
-    """The last rehearsal; `at_s` is 0 if there was none. Raises CorruptState."""
+    """Return the last rehearsal; `at_s` is 0 if there was none. Raises CorruptState."""
     value = txn.get(keys.REHEARSAL)
     return Rehearsal() if value is None else decode_rehearsal(value)
 
@@ -82,14 +91,14 @@ def rehearsal(txn: ReadTxn) -> Rehearsal:
 def decode_rehearsal(value: bytes) -> Rehearsal:
     """Decode the result of the last rehearsal. Raises CorruptState."""
     try:
-        found = _fields(value)
-        return Rehearsal(int(found["at_s"]), str(found["error"]), str(found["warning"]))
+        fields = _fields(value)
+        return Rehearsal(int(fields["at_s"]), str(fields["error"]), str(fields["warning"]))
     except (ValueError, TypeError, KeyError) as error:
         raise CorruptState(f"the result of the last rehearsal cannot be read: {error}") from error
 
 
 def unrehearsed_s(now_s: int, *, rehearsed_s: int, since_s: int) -> int:
-    """The time since the last rehearsal, or else since the backups were set up."""
+    """Return the seconds since the last rehearsal, or since backups were set up if there has been none."""
     return max(now_s - (rehearsed_s or since_s), 0)
 
 
@@ -102,13 +111,15 @@ def _encode(fields: dict[str, object]) -> bytes:
 
 
 def set_backups(txn: WriteTxn, _ctx: Context, op: SetBackups) -> Result:
-    """Replace the settings. A rehearsal with other settings no longer counts: a new address may lead to a copy.
-    EINVAL if they are incomplete."""
-    wanted = BackupSettings(op.archive, op.store, op.secret, op.since_s)
+    """Replace the backup settings. Raises EINVAL if they are incomplete.
+
+    Any change discards the result of the last rehearsal, because a new address may point to a different copy of the archive.
+    """
+    new_settings = BackupSettings(op.archive, op.store, op.secret, op.since_s)
     is_complete = ARCHIVE_ID.fullmatch(op.archive) and 0 < len(op.store) <= TEXT_MAX and len(op.secret) == KEY_BYTES
-    if not is_complete and wanted != BackupSettings():
+    if not is_complete and new_settings != BackupSettings():
         raise FsError(errno.EINVAL, "the settings of backups need an ID, a store and a recovery key")
-    value = _encode(asdict(wanted) | {"secret": op.secret.hex()})
+    value = _encode(asdict(new_settings) | {"secret": op.secret.hex()})
     if txn.get(keys.BACKUPS) != value and txn.get(keys.REHEARSAL) is not None:
         txn.delete(keys.REHEARSAL)
     txn.put(keys.BACKUPS, value)
@@ -116,8 +127,8 @@ def set_backups(txn: WriteTxn, _ctx: Context, op: SetBackups) -> Result:
 
 
 def note_rehearsal(txn: WriteTxn, ctx: Context, op: NoteRehearsal) -> Result:
-    """Record the result of a rehearsal. ESTALE if the cluster has another archive by now."""
+    """Record the result of a rehearsal. Raises ESTALE if the cluster has switched to another archive."""
     if not op.archive or op.archive != archive_id(txn):
-        raise FsError(errno.ESTALE, "the backups were set up anew during the rehearsal; repeat it")
+        raise FsError(errno.ESTALE, "the backups were set up again during the rehearsal; repeat it")
     txn.put(keys.REHEARSAL, _encode(asdict(Rehearsal(ctx.wall_ns // 10**9, op.error[:TEXT_MAX], op.warning[:TEXT_MAX]))))
     return Result()

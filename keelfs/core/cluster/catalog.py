@@ -37,9 +37,13 @@ _PLACE: Final = struct.Struct(">cBIq")
 
 
 class Group(NamedTuple):
-    """A Raft group in the catalog. `nodes`: their names; empty = all members of the first group, with their roles there. In the
-    other groups' copies, the first group's record lists these members. `founder`: the incarnation of the one node that may
-    found the group. `draining`: it gets no new volumes."""
+    """A Raft group in the catalog.
+
+    - `nodes`: the names of its nodes. Empty means all members of the first group, with their roles there. In the other groups'
+      copies of the catalog, the first group's record lists these members.
+    - `founder`: the incarnation of the only node that may bootstrap the group.
+    - `draining`: the group gets no new volumes.
+    """
 
     number: int
     nodes: tuple[str, ...] = ()
@@ -48,8 +52,11 @@ class Group(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where a volume is. `moves`: how often it had moved when it came to this group. `created_ns` tells the volumes of one name
-    apart, and orders them: the first group's clock gives it, also to the volumes of other groups."""
+    """The Raft group that holds a volume.
+
+    `moves` is the number of moves that the volume had made when it arrived in this group. `created_ns` distinguishes and orders
+    volumes with the same name. It always comes from the first group's clock, even for volumes of other groups.
+    """
 
     group: int
     moves: int = 0
@@ -57,24 +64,24 @@ class Place(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """The sort key of places for one name. The highest is valid: that of the newer volume, or of its later move."""
+        """The sort key among places with the same name. The highest wins: the newer volume, then the later move."""
         return self.created_ns, self.moves
 
-    def op(self, name: str, how: How) -> SetPlace:
-        return SetPlace(name, self.group, self.moves, how, self.created_ns)
+    def op(self, name: str, action: How) -> SetPlace:
+        return SetPlace(name, self.group, self.moves, action, self.created_ns)
 
 
 class How(enum.IntEnum):
     """What SetPlace does."""
 
-    COPY = 0  # store the place as the first group has it; group 0: there is none
-    REGISTER = 1  # store it, unless the name has a place that it cannot replace
-    RELEASE = 2  # delete this very place, unless its volume is here
-    RESERVE = 3  # give a free name a place, with the present time
+    COPY = 0  # copy the place from the first group; group 0 means that the name has no place
+    REGISTER = 1  # store the place, unless the name has a place that takes precedence
+    RELEASE = 2  # delete exactly this place, unless its volume is in this group
+    RESERVE = 3  # assign a place to an unused name, with the current time as `created_ns`
 
 
 def own_group(txn: ReadTxn) -> int:
-    """The group that this state belongs to."""
+    """Return the Raft group that this state belongs to."""
     value = txn.get(keys.OWN_GROUP)
     return FIRST if value is None else codec.decode_counter(value)
 
@@ -87,39 +94,42 @@ def exists(txn: ReadTxn) -> bool:
 # --- groups ---
 
 
-def encode_group(one: Group) -> bytes:
-    return _VERSION + json.dumps({"nodes": one.nodes, "founder": one.founder, "draining": one.draining}).encode()
+def encode_group(record: Group) -> bytes:
+    return _VERSION + json.dumps({"nodes": record.nodes, "founder": record.founder, "draining": record.draining}).encode()
 
 
 def decode_group(key: bytes, value: bytes) -> Group:
     """Decode the record of a Raft group. Raises CorruptState."""
     try:
-        found = json.loads(value[1:])
+        fields = json.loads(value[1:])
         if value[:1] != _VERSION or len(key) != 2 or not FIRST <= key[1] <= GROUPS_MAX:
             raise ValueError("it has an unknown format")
-        return Group(key[1], tuple(map(str, found["nodes"])), str(found["founder"]), bool(found["draining"]))
+        return Group(key[1], tuple(map(str, fields["nodes"])), str(fields["founder"]), bool(fields["draining"]))
     except (ValueError, TypeError, KeyError) as error:
-        replace = f"keelfs cluster group set {int.from_bytes(key[1:2])} --nodes NAMES"
-        raise CorruptState(f"the record of a Raft group cannot be read: {error}; replace it with `{replace}`") from error
+        command = f"keelfs cluster group set {int.from_bytes(key[1:2])} --nodes NAMES"
+        raise CorruptState(f"the record of a Raft group cannot be read: {error}; replace it with `{command}`") from error
 
 
 def groups(txn: ReadTxn) -> list[Group]:
-    """All Raft groups, by number. Empty in a cluster with one group."""
+    """Return all Raft groups by number. The list is empty in a cluster with one group."""
     return list(filter(None, [group(txn, key[1]) for key, _ in txn.scan(keys.RAFT_GROUP) if len(key) == 2]))
 
 
 def sound_groups(txn: ReadTxn) -> list[Group]:
-    """The Raft groups whose records can be decoded, so that their nodes are known."""
-    found = []
+    """Return the Raft groups whose records can be decoded, so that their nodes are known."""
+    records = []
     for key, value in txn.scan(keys.RAFT_GROUP):
         with suppress(CorruptState):
-            found.append(decode_group(key, value))
-    return found
+            records.append(decode_group(key, value))
+    return records
 
 
 def group(txn: ReadTxn, number: int) -> Group | None:
-    """The group with this number, or None. If its record is damaged, it has neither nodes nor a founder: it still confirms
-    revocations, may be on any node, and none may found it."""
+    """Return the group with this number, or None.
+
+    A damaged record gives a group without nodes or a founder. Such a group must still confirm revocations and may run on any
+    node, but no node may bootstrap it.
+    """
     value = txn.get(key := keys.raft_group(number)) if FIRST <= number <= GROUPS_MAX else None
     try:
         return None if value is None else decode_group(key, value)
@@ -137,7 +147,7 @@ def set_group(txn: WriteTxn, _ctx: Context, op: SetGroup) -> Result:
 
 
 def join(txn: WriteTxn, _ctx: Context, op: JoinCatalog) -> Result:
-    """Make this state a member of the catalog: it now takes its group's numbers, above the first group's counters."""
+    """Join the catalog. From now on, this state allocates from its group's stripes, above the first group's counters."""
     _require_number(op.group)
     if exists(txn) and own_group(txn) != op.group:
         raise FsError(errno.EEXIST, f"this is Raft group {own_group(txn)}, not {op.group}")
@@ -167,26 +177,26 @@ def place(txn: ReadTxn, name: str) -> Place | None:
 
 
 def places(txn: ReadTxn) -> Iterator[tuple[str, Place]]:
-    """The sound ones, by the volume's name."""
+    """Yield (volume name, place) in name order, skipping damaged records."""
     for key, value in txn.scan(keys.PLACE):
         with suppress(CorruptState):
             yield key[1:].decode("latin-1"), decode_place(value)
 
 
 def names(txn: ReadTxn, prefix: bytes) -> set[str]:
-    """The names of volumes in the keys with this prefix: VOLUME_NAME or PLACE."""
+    """Return the volume names in the keys with this prefix, which is VOLUME_NAME or PLACE."""
     return {key[1:].decode("latin-1") for key, _ in txn.scan(prefix)}
 
 
 def volume_counts(txn: ReadTxn) -> Counter[int]:
-    """The number of volumes in each group. Only the first group's state gives its own count."""
+    """Count the volumes in each group. The count of the first group is correct only in that group's own state."""
     counts = Counter([value[1] for _, value in txn.scan(keys.PLACE) if len(value) > 1])
     counts[FIRST] = sum(1 for _ in txn.scan(keys.VOLUME_NAME))
     return counts
 
 
 def local_place(txn: ReadTxn, name: str) -> Place | None:
-    """The place that this group's volume of that name should have. None if there is no such volume here."""
+    """Return the place that the catalog should list for this group's volume `name`, or None if it has no such volume."""
     if txn.get(keys.volume_name(name)) is None or (move := moves.by_name(txn, name)).is_away:
         return None
     return Place(own_group(txn), move.moves, _created_ns(txn, name))
@@ -198,29 +208,37 @@ def _created_ns(txn: ReadTxn, name: str) -> int:
 
 
 def home(txn: ReadTxn, name: str) -> int:
-    """The group to ask about a volume. If that is this one and it lacks the volume, there is none, and its place is released.
-    So a group that has given a volume away must name the target, until its catalog has the new place, and no longer: the name
-    may be used again."""
-    here, listed = local_place(txn, name), place(txn, name)
-    if here is None and (move := moves.by_name(txn, name)).phase in (moves.Phase.HANDED_OVER, moves.Phase.LEAVING):
-        here = Place(move.group, move.moves, _created_ns(txn, name))
-    if here is not None and (listed is None or listed.rank <= here.rank):
-        return here.group
+    """Return the Raft group to ask about a volume.
+
+    If this returns the local group and that group lacks the volume, the volume counts as nonexistent and its place is released.
+    A group that has handed a volume over must therefore return the target until its catalog has the new place. It must not do
+    so for longer, because the name may be reused.
+    """
+    local, listed = local_place(txn, name), place(txn, name)
+    if local is None and (move := moves.by_name(txn, name)).phase in (moves.Phase.HANDED_OVER, moves.Phase.LEAVING):
+        local = Place(move.group, move.moves, _created_ns(txn, name))
+    if local is not None and (listed is None or listed.rank <= local.rank):
+        return local.group
     return FIRST if listed is None else listed.group
 
 
-def is_listed_elsewhere(txn: ReadTxn, name: str, own: int) -> bool:
-    """Like `home(txn, name) != own` for a volume of this group, but mostly with a single read. Lists omit such a volume.
-    So damage gives False, unlike in `is_outdated`: fsck must find the volume."""
+def is_listed_elsewhere(txn: ReadTxn, name: str, local_group: int) -> bool:
+    """Whether the catalog places a volume of this group in another group. Volume listings omit such a volume.
+
+    This is like `home(txn, name) != local_group`, but usually needs only one read. Unlike `is_outdated`, it returns False on
+    damage, because fsck must still find the volume.
+    """
     try:
-        return (listed := place(txn, name)) is not None and listed.group != own and home(txn, name) != own
+        return (listed := place(txn, name)) is not None and listed.group != local_group and home(txn, name) != local_group
     except CorruptState:
         return False
 
 
 def is_outdated(txn: ReadTxn, volume: int) -> bool:
-    """Whether this group was restored with a volume that has moved on, or whose name belongs to a newer volume. True if
-    damage hides that."""
+    """Whether this group was restored with a volume that has since moved away, or whose name belongs to a newer volume.
+
+    Also true if damage makes it impossible to decide.
+    """
     value = txn.get(keys.volume(volume)) if exists(txn) else None
     try:
         return value is not None and home(txn, codec.decode_volume(volume, value).name) != own_group(txn)
@@ -230,36 +248,42 @@ def is_outdated(txn: ReadTxn, volume: int) -> bool:
 
 def may_create(txn: ReadTxn, name: str) -> bool:
     """Whether the name is free for a new volume of this group, as far as the catalog knows (invariant G2)."""
-    own, listed = own_group(txn), place(txn, name)
-    if own == FIRST:
+    local_group, listed = own_group(txn), place(txn, name)
+    if local_group == FIRST:
         return listed is None
-    return listed is not None and (listed.group, listed.moves) == (own, 0)
+    return listed is not None and (listed.group, listed.moves) == (local_group, 0)
 
 
 def _replaces(new: Place, old: Place) -> bool:
-    """Whether a registration may replace the listed place: it repeats it, has a higher rank, or comes from the listed group for
-    another volume. In the last case, that group has lost the listed volume in a restore."""
+    """Whether a registration may replace the listed place.
+
+    It may if it is identical, has a higher rank, or comes from the listed group but for another volume. In the last case, that
+    group has lost the listed volume in a restore.
+    """
     return new == old or new.rank > old.rank or (new.group == old.group and new.created_ns != old.created_ns)
 
 
 def set_place(txn: WriteTxn, ctx: Context, op: SetPlace) -> Result:
-    """Reserve, register, release or copy the place of a volume's name. EEXIST if that is refused. Damage gives EIO, because it
-    would otherwise stop the group: the entry has no volume."""
+    """Reserve, register, release or copy the place of a volume's name. Raises EEXIST on a conflict.
+
+    Damage is reported as EIO. CorruptState would stop the whole group, because the entry has no volume to quarantine.
+    """
     require_volume_name(op.name)
-    new, key = Place(op.group, op.moves, ctx.wall_ns if op.action == How.RESERVE else op.created_ns), keys.place(op.name)
+    new = Place(op.group, op.moves, ctx.wall_ns if op.action == How.RESERVE else op.created_ns)
+    key = keys.place(op.name)
     if op.group or op.action != How.COPY:
         _require_number(op.group)
     if op.action != How.COPY:
         try:
-            here, listed = local_place(txn, op.name), place(txn, op.name)
+            local, listed = local_place(txn, op.name), place(txn, op.name)
         except CorruptState as damage:
             raise FsError(errno.EIO, f"the metadata is damaged: {damage}; run `keelfs fsck --repair`") from damage
-        for holder in filter(None, (listed, here)):
-            if op.action == How.RESERVE and (holder.group, holder.moves) == (new.group, 0):
+        for existing in filter(None, (listed, local)):
+            if op.action == How.RESERVE and (existing.group, existing.moves) == (new.group, 0):
                 return Result()
-            if op.action == How.RESERVE or (op.action == How.REGISTER and not _replaces(new, holder)):
-                raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {holder.group}; choose another name")
-        if op.action == How.RELEASE and (listed != new or (here is not None and here.group == new.group)):
+            if op.action == How.RESERVE or (op.action == How.REGISTER and not _replaces(new, existing)):
+                raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {existing.group}; choose another name")
+        if op.action == How.RELEASE and (listed != new or (local is not None and local.group == new.group)):
             raise FsError(errno.EEXIST, "the name is in use again")
     if op.group and op.action != How.RELEASE:
         txn.put(key, _PLACE.pack(_VERSION, *new))

@@ -1,10 +1,10 @@
-"""Selects the data that a mirror's own store gets: that of all files, of some volumes, or of the files below some directories.
+"""Selects the data that is copied to a mirror's own store: all files, some volumes, or some directory trees.
 
 A choice is a tuple of strings: VOLUME, or VOLUME/INODE for a directory, which stays chosen if it is renamed or moved. An empty
-choice means everything. A file is below a directory if any of its names is. A file without a name is below none. One with
-names in more directories than one walk reaches is always copied.
+choice means everything. A file is below a directory if any of its names is, so an orphan is below no directory. A file with
+names in more directories than one walk can visit is always copied.
 
-What a snapshot has below a directory counts as below it too. The walk follows the saved parents besides the live ones,
+A file also counts as below a directory if it is there in a snapshot. The walk follows saved parents as well as live ones,
 whichever snapshots they belong to. That may copy too much, but never too little.
 """
 
@@ -32,27 +32,29 @@ class Coverage(enum.Enum):
 def of_volume(choice: Sequence[str], volume: str) -> Coverage:
     if not choice or volume in choice:
         return Coverage.ALL
-    return Coverage.SOME if any(one.partition("/")[0] == volume for one in choice) else Coverage.NONE
+    return Coverage.SOME if any(selector.partition("/")[0] == volume for selector in choice) else Coverage.NONE
 
 
 def directories(choice: Sequence[str]) -> dict[str, int]:
-    """The inodes of the chosen directories, by their strings in the choice. Raises ValueError."""
-    return {one: int(one.partition("/")[2]) for one in choice if "/" in one}
+    """Map each VOLUME/INODE string of a choice to its inode number. Raises ValueError."""
+    return {selector: int(selector.partition("/")[2]) for selector in choice if "/" in selector}
 
 
 class Chosen:
-    """A choice evaluated on one state, which may not change meanwhile. Snapshots count from the number `since` on, and with
-    None not at all."""
+    """Evaluates a choice against a state, which must not change while this object is in use.
+
+    Snapshots with numbers from `since` on are included. If `since` is None, snapshots are ignored.
+    """
 
     def __init__(self, txn: ReadTxn, choice: Sequence[str], since: int | None = 0) -> None:
         self._since = since
         self._txn = txn
         self._choice = choice
-        self._parts: dict[int, Coverage] = {}
-        self._below = dict.fromkeys(directories(choice).values(), True)  # the known answers of `has_directory`
+        self._coverage: dict[int, Coverage] = {}
+        self._below = dict.fromkeys(directories(choice).values(), True)  # caches the answers of `has_directory`
 
     def saved_inode(self, ino: int) -> Inode | None:
-        """An inode as a snapshot has it, if it has changed since. It may be gone."""
+        """Return a snapshot's saved version of an inode that has since been changed or removed, or None if there is none."""
         value = next(self._saved(keys.inode(ino)), None)
         return None if value is None else codec.decode_inode(ino, value)
 
@@ -60,39 +62,45 @@ class Chosen:
         """Whether this file's data is copied."""
         if not self._choice:
             return True
-        part = self.part(inode.volume)
-        if part is not Coverage.SOME:
-            return part is Coverage.ALL
+        coverage = self.part(inode.volume)
+        if coverage is not Coverage.SOME:
+            return coverage is Coverage.ALL
         if inode.nlink > ancestors.REACH and not inode.is_dir:
             return True
         limit = len(self._below) + ancestors.REACH
         parents = chain(ancestors.parents_of(self._txn, inode), self._saved_parents(inode.ino))
         return any(
-            count > ancestors.REACH or len(self._below) > limit or self.has_directory(one) for count, one in enumerate(parents)
+            count > ancestors.REACH or len(self._below) > limit or self.has_directory(parent)
+            for count, parent in enumerate(parents)
         )
 
     def part(self, volume: int) -> Coverage:
-        if volume not in self._parts:
+        """Return how much of a volume is chosen."""
+        if volume not in self._coverage:
             value = self._txn.get(keys.volume(volume))
-            self._parts[volume] = (
+            self._coverage[volume] = (
                 Coverage.NONE if value is None else of_volume(self._choice, codec.decode_volume(volume, value).name)
             )
-        return self._parts[volume]
+        return self._coverage[volume]
 
     def has_directory(self, ino: int) -> bool:
         """Whether a directory is chosen or below a chosen one. False if neither the live state nor a snapshot has it."""
-        children, pending = {ino: 0}, [ino]  # by directory: the one from which the walk came
+        children = {ino: 0}  # maps each visited directory to the child from which the walk reached it
+        pending = [ino]
         while pending:
-            at = pending.pop()
-            if self._below.get(at):
-                while at := children[at]:
-                    self._below[at] = True
+            directory = pending.pop()
+            if self._below.get(directory):
+                while directory := children[directory]:
+                    self._below[directory] = True
                 return True
-            if at and at not in self._below:
-                value = self._txn.get(keys.inode(at))
-                new = {0 if value is None else codec.inode_parent(value), *self._saved_parents(at)} - children.keys()
-                children |= dict.fromkeys(new, at)
-                pending += new
+            if directory and directory not in self._below:
+                value = self._txn.get(keys.inode(directory))
+                new_parents = {
+                    0 if value is None else codec.inode_parent(value),
+                    *self._saved_parents(directory),
+                } - children.keys()
+                children |= dict.fromkeys(new_parents, directory)
+                pending += new_parents
         self._below |= dict.fromkeys(children, False)
         return False
 

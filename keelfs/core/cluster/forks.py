@@ -18,25 +18,26 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.model import ORIGIN_SHIFT
 from keelfs.core.txn import WriteTxn
 
-#: More numbers than a cluster uses between two forks.
+#: The minimum distance between forks. It exceeds the numbers that a cluster uses between two forks.
 APART: Final = 1 << 40
-#: A start skips at least this many slice numbers.
+#: A restart skips at least this many slice numbers.
 RESTART: Final = 1 << 26
-#: A store's record raises the counter no further, because whoever has the store's keys can forge it.
+#: A record in the object store cannot raise the slice counter beyond this, because anyone with the store's credentials can
+#: forge such a record.
 FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
 
 
 def skip(txn: WriteTxn, ctx: Context, op: SkipNumbers) -> Result:
     """Skip numbers that may be in use. A fork also closes all sessions, whose mounts may have used more than is recorded."""
     if not op.is_fork:
-        # A Raft group has only a part of the numbers. A restart must skip as many of its own as a single group would.
+        # A Raft group owns only every GROUPS_MAX-th stripe, so it must skip further to pass RESTART numbers of its own.
         _add(txn, keys.NEXT_SLICE, op.distance + (RESTART * numbers.GROUPS_MAX if catalog.exists(txn) else 0))
         return Result()
     raise_counters(txn, op.distance)
     abort_moves(txn, ctx)
-    away = moves.incomplete(txn)  # their sessions belong to another group
-    own = [key for key, value in txn.scan(keys.SESSION) if codec.root_of_session(value)[0] not in away]
-    for number in [keys.number_at(key) for key in own if len(key) == len(keys.session(0))]:
+    foreign_volumes = moves.incomplete(txn)  # their sessions belong to another group
+    session_keys = [key for key, value in txn.scan(keys.SESSION) if codec.root_of_session(value)[0] not in foreign_volumes]
+    for number in [keys.number_at(key) for key in session_keys if len(key) == len(keys.session(0))]:
         try:
             session_closing.close(txn, number)
         except CorruptState:  # a damaged state must be restorable, too
@@ -57,10 +58,10 @@ def raise_counters(txn: WriteTxn, distance: int) -> None:
 
 
 def raise_slices(txn: WriteTxn, floor: int) -> None:
-    """Allocate no slice number below `floor` any more."""
+    """Raise the slice counter to at least `floor`, which is capped at FLOOR_MAX."""
     _add(txn, keys.NEXT_SLICE, max(min(floor, FLOOR_MAX) - numbers.counter(txn, keys.NEXT_SLICE), 0))
 
 
 def _add(txn: WriteTxn, counter: bytes, distance: int) -> None:
-    with contextlib.suppress(CorruptState):  # a damaged counter gives no numbers
+    with contextlib.suppress(CorruptState):  # a damaged counter assigns no numbers, so it cannot reuse any
         txn.put(counter, codec.encode_counter(numbers.counter(txn, counter) + distance))

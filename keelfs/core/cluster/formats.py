@@ -2,7 +2,7 @@
 
 All nodes must apply an entry in the same way, whichever release they run. So a release that adds an operation, reads a new
 field of one, or writes other bytes increases NEWEST, and uses the change only in a state that has this format.
-`keelfs cluster finalize` raises the state's format when every member supports it. Until then a node can go back.
+`keelfs cluster finalize` raises the state's format when every member supports it. Until then a node can be downgraded.
 The leader does the same before it creates a cluster's first volume.
 """
 
@@ -16,7 +16,7 @@ from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Also the format of a state that was never raised.
+#: The oldest supported format, and the format of a state that was never raised.
 OLDEST: Final = codec.FORMAT_VERSION
 NEWEST: Final = 9
 
@@ -24,7 +24,7 @@ INSTALL_NEWER: Final = "a newer release has probably written it; install that re
 
 
 def of_state(txn: ReadTxn) -> int:
-    """The state's format version. Raises CorruptState."""
+    """Return the state's format version. Raises CorruptState."""
     value = txn.get(keys.FORMAT)
     return OLDEST if value is None else codec.decode_counter(value)
 
@@ -37,8 +37,11 @@ def require_known(number: int) -> None:
 
 
 def raise_to(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
-    """Raise the state's format; EINVAL for a lower one. The outcome must not depend on NEWEST: log_format.py stops a node that
-    lacks the format."""
+    """Raise the state's format. Raises EINVAL if the new format is lower.
+
+    The outcome must not depend on NEWEST, or nodes of different releases would diverge. Instead, log_format.py stops a node
+    that does not support the format.
+    """
     if op.format < of_state(txn):
         raise FsError(errno.EINVAL, f"the state has format {of_state(txn)}, and cannot go back to {op.format}")
     txn.put(keys.FORMAT, codec.encode_counter(op.format))

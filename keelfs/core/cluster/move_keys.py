@@ -1,4 +1,4 @@
-"""Reads the keys that move with a volume, as its target must store them. Each function may pause between two values."""
+"""Reads the keys that move with a volume, in the form that the target must store. Callers may pause between values."""
 
 from __future__ import annotations
 
@@ -16,28 +16,34 @@ from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog, history
 from keelfs.core.txn import ReadTxn
 
-#: A key and its value; None: the key is deleted.
+#: A key and its value, or None if the key is deleted.
 Change = tuple[bytes, bytes | None]
 
-#: The steps of the move write the name and the record themselves. Damaged and unfinished volumes do not move.
+#: Keys that are not copied. The steps of the move write the volume's name and the move record themselves, and volumes that are
+#: quarantined or being loaded do not move.
 _STAYING: Final = (keys.VOLUME_NAME, keys.MOVE, keys.QUARANTINE, keys.LOAD)
-#: In order of deletion.
+#: The prefixes to scan, in deletion order.
 _SCANNED: Final = tuple([prefix for prefix in volumes.PREFIXES if prefix not in _STAYING])
-#: Only the chunks tell whose these are.
+#: The keys of slices. Their volume can only be determined through the chunks that use them.
 OF_SLICES: Final = (keys.INLINE, keys.SLICE_REFS, keys.DIGESTS)
 MOVING: Final = frozenset({*_SCANNED, *OF_SLICES})
 _TIME_MAX: Final = (1 << 63) - 1
 
 
 def scan(txn: ReadTxn, volume: int) -> Iterator[bytes]:
-    """The volume's keys, without OF_SLICES. Each key of another volume gives an empty one, so that the caller can pause. Keys
-    that change meanwhile may be missing. Raises CorruptState."""
+    """Yield the volume's keys, except for OF_SLICES. Raises CorruptState.
+
+    For each key of another volume, b"" is yielded, so that the caller can pause. Keys that change during the scan may be
+    missed.
+    """
     return (key if volumes.of_key(txn, key, value) == volume else b"" for key, value in _pairs(txn, volume))
 
 
 def leftovers(txn: ReadTxn, volume: int) -> Iterator[tuple[bytes, int]]:
-    """Like `scan`, in order of deletion, and with the work that each takes, counted in keys. The volume's own record stays.
-    So do damaged keys, for fsck."""
+    """Like `scan`, but yield the keys to delete, in deletion order, each with the work of deleting it, counted in keys.
+
+    The volume's own record is skipped. So are damaged keys, which are left to fsck.
+    """
     for key, value in _pairs(txn, volume):
         try:
             is_own = key[:1] != keys.VOLUME and volumes.of_key(txn, key, value) == volume
@@ -51,21 +57,28 @@ def _pairs(txn: ReadTxn, volume: int) -> Iterator[tuple[bytes, bytes]]:
 
 
 def changes(txn: ReadTxn, volume: Volume, key: bytes, shift_ns: int) -> list[Change]:
-    """The present value of one of the volume's keys. A chunk brings the keys of its slices: these need not change when a slice
-    passes from a chunk that was not sent yet to another one. `shift_ns`: how far the target's steady time is ahead."""
+    """Return the changes that bring one of the volume's keys up to date at the target.
+
+    A chunk is sent with the keys of its slices. Otherwise they could be missed, because they need not change when a slice
+    passes from a chunk that was not sent yet to another chunk. `shift_ns` is how far the target's steady time is ahead.
+    """
     value = txn.get(key)
     if value is None:
         return [(key, None)]
     if shift := _SHIFTS.get(key[:1]):
         return [(key, shift(volume, value, shift_ns))]
-    if key[:1] == keys.VOLUME:  # at the target, a missing record of the clock would vouch for the target's clock
-        return [(key, value), (steps := keys.clock_steps(volume.id), clock.shifted(txn.get(steps), shift_ns))]
-    held = extents.slices(history.chunk_of(key, value) or extents.EMPTY)
-    others = [prefix + one.slice.to_bytes(8) for one in held for prefix in OF_SLICES]
-    return [(key, value), *[(other, found) for other in others if (found := txn.get(other)) is not None]]
+    if key[:1] == keys.VOLUME:
+        # Always send the clock steps. Without that key, the target would assume that its steady time and the time of day have
+        # always agreed for this volume.
+        steps_key = keys.clock_steps(volume.id)
+        return [(key, value), (steps_key, clock.shifted(txn.get(steps_key), shift_ns))]
+    slice_refs = extents.slices(history.chunk_of(key, value) or extents.EMPTY)
+    slice_keys = [prefix + ref.slice.to_bytes(8) for ref in slice_refs for prefix in OF_SLICES]
+    slice_pairs = [(slice_key, slice_value) for slice_key in slice_keys if (slice_value := txn.get(slice_key)) is not None]
+    return [(key, value), *slice_pairs]
 
 
-def _later(time_ns: int, shift_ns: int) -> int:
+def _shift_time(time_ns: int, shift_ns: int) -> int:
     """Shift a time, and clamp the result: a damaged or loaded time may be at the end of its range."""
     return max(-_TIME_MAX, min(time_ns + shift_ns, _TIME_MAX))
 
@@ -74,30 +87,36 @@ def _inode(volume: Volume, value: bytes, shift_ns: int) -> bytes:
     inode = codec.decode_inode(0, value)
     if inode.flags & (IMMUTABLE | TRASH) != IMMUTABLE | TRASH or not inode.is_dir or inode.parent == volume.root:
         return value
-    return codec.encode_inode(inode._replace(btime_ns=_later(inode.btime_ns, shift_ns)))  # the end of an hour of the trash
+    # The btime of an hour directory in the trash is the steady time at which that hour ends.
+    return codec.encode_inode(inode._replace(btime_ns=_shift_time(inode.btime_ns, shift_ns)))
 
 
 def _pending_deletion(_: Volume, value: bytes, shift_ns: int) -> bytes:
     size, volume, queued_ns = codec.decode_pending_deletion(value)
-    return codec.encode_pending_deletion(size, volume, max(_later(queued_ns, shift_ns), 1))
+    return codec.encode_pending_deletion(size, volume, max(_shift_time(queued_ns, shift_ns), 1))
 
 
 def _account(_: Volume, value: bytes, shift_ns: int) -> bytes:
-    held = codec.decode_account(value)
-    return codec.encode_account(held._replace(since_ns=max(_later(held.since_ns, shift_ns), 1))) if held.since_ns else value
+    account = codec.decode_account(value)
+    return (
+        codec.encode_account(account._replace(since_ns=max(_shift_time(account.since_ns, shift_ns), 1)))
+        if account.since_ns
+        else value
+    )
 
 
 def _snapshot(_: Volume, value: bytes, shift_ns: int) -> bytes:
-    one = catalog.decode(value)
-    return catalog.encode(one._replace(steady_ns=one.steady_ns + shift_ns))
+    snapshot = catalog.decode(value)
+    return catalog.encode(snapshot._replace(steady_ns=snapshot.steady_ns + shift_ns))
 
 
 def _receipt_generation(_: Volume, value: bytes, shift_ns: int) -> bytes:
     generation = receipts.decode_generation(value)
-    return receipts.encode_generation(generation._replace(began_ns=_later(generation.began_ns, shift_ns)))
+    return receipts.encode_generation(generation._replace(began_ns=_shift_time(generation.began_ns, shift_ns)))
 
 
-#: The values with a steady time. Each group has its own, which stands still while it is down.
+#: Functions that shift the values which contain a steady time. Each Raft group has its own steady time, which stands still
+#: while the group is down.
 _SHIFTS: Final[dict[bytes, Callable[[Volume, bytes, int], bytes]]] = {
     keys.INODE: _inode,
     keys.DELETE_QUEUE: _pending_deletion,

@@ -1,5 +1,6 @@
-"""What a Raft group knows about the moves of a volume (docs/internals/moves.md). A volume has no record until it begins one,
-unless it was loaded from a dump.
+"""A Raft group's record of the moves of a volume (docs/internals/moves.md).
+
+A volume has no record until its first move begins, unless it was loaded from a dump.
 
     source   HERE -> COPYING -> PAUSED -> HANDED_OVER -> LEAVING -> GONE       an abort: COPYING or PAUSED -> HERE
     target   GONE -> DISCARDING -> ARRIVING -> ARRIVED -> HERE                 an abort: ARRIVING -> DISCARDING -> GONE
@@ -23,14 +24,14 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 
 class Phase(enum.IntEnum):
-    """How far a move is. From PAUSED on, no operation on the volume takes effect in this group, except the move's steps."""
+    """The phase of a move. From PAUSED on, only the move's own steps take effect on the volume in this group."""
 
     HERE = 0
     COPYING = 1
-    ARRIVED = 2  # it is served here, and deletes no objects yet: the mirrors of its source may still show it
+    ARRIVED = 2  # served here, but no objects are deleted yet, because the source's mirrors may still show the volume
     PAUSED = 3
-    HANDED_OVER = 4  # the target owns it, and may not know that yet
-    LEAVING = 5  # the target serves it, and its keys are being removed here
+    HANDED_OVER = 4  # the target owns the volume, but may not know that yet
+    LEAVING = 5  # the target serves the volume, and its keys are being removed here
     ARRIVING = 6
     DISCARDING = 7  # the keys of an earlier attempt are being removed
     GONE = 8
@@ -42,7 +43,7 @@ class Phase(enum.IntEnum):
 
 
 class Ticket(NamedTuple):
-    """Orders all attempts to move a volume: by its completed moves, and then by a number that its source raises."""
+    """Orders the attempts to move a volume: by the number of completed moves, then by the source's attempt number."""
 
     moves: int = 0
     attempt: int = 0
@@ -50,12 +51,18 @@ class Ticket(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """The record of a volume's moves. `group`: the other side of the last move. `batches`: how many the target has. `aborted`:
-    the groups that may still have keys of an aborted move, each with the ticket that discards them; `why`: the reason of the
-    last abort. `owner`: the cluster id under which the volume owns its objects, as long as it is in the Raft cluster
-    `owner_in`. `since`: the log index at which it arrived here. `arrived_ns`: the steady time at which it arrived or its load
-    ended; unlike an index, that still holds after a restore or a promotion. `dropped`: in hex, the last key whose note the
-    target has dropped, while it drops them all."""
+    """The record of a volume's moves.
+
+    - `group`: the other Raft group in the last move.
+    - `batches`: the number of batches that the target has received.
+    - `aborted`: the groups that may still have keys of an aborted move, each with the ticket that discards them.
+    - `why`: the reason for the last abort.
+    - `since`: the log index at which the volume arrived here.
+    - `owner`: the cluster id that owns the volume's objects, as long as the volume is in the Raft cluster `owner_in`.
+    - `dropped`: the target's cursor, in hex, while it deletes its list of received keys.
+    - `arrived_ns`: the steady time at which the volume arrived or finished loading. Unlike an index, it stays valid after a
+      restore or a promotion.
+    """
 
     phase: Phase = Phase.HERE
     moves: int = 0
@@ -83,12 +90,12 @@ class Move:
         return self.owner if self.owner and self.owner_in == cluster else cluster
 
     def next_attempt(self, wall_ns: int) -> int:
-        """The next attempt's number. It is at least the time of day, so a restored source does not repeat a number."""
+        """Return the next attempt number. It is at least the time of day, so that a restored source repeats no number."""
         return max(self.attempt + 1, wall_ns)
 
-    def after_abort(self, why: str, wall_ns: int) -> Move:
-        """The record after an abort, which takes its own ticket so that the target refuses the attempt's late messages."""
-        after = replace(self, phase=Phase.HERE, attempt=self.next_attempt(wall_ns), why=why)
+    def after_abort(self, reason: str, wall_ns: int) -> Move:
+        """Return the record after an abort. It has a new ticket, so that the target refuses the attempt's late messages."""
+        after = replace(self, phase=Phase.HERE, attempt=self.next_attempt(wall_ns), why=reason)
         return replace(after, aborted=(*self.aborted, (self.group, *after.ticket)))
 
     @property
@@ -106,7 +113,7 @@ class Move:
 
 
 NEVER_MOVED: Final = Move()
-#: Of a key that moves with a volume.
+#: The maximum length of a key that moves with a volume.
 KEY_BYTES_MAX: Final = 300
 #: The source can abort a move in these phases.
 UNCOMMITTED: Final = (Phase.COPYING, Phase.PAUSED)
@@ -126,8 +133,8 @@ def decode(value: bytes) -> Move:
             raise ValueError("unknown format")
         move = Move(Phase(value[1]), **json.loads(value[2:]))
         numbers = [*move.ticket, move.group, move.batches, move.since, move.arrived_ns]
-        numbers += [number for one in move.aborted for number in one]
-        if any(type(one) is not int for one in numbers) or {*map(type, (move.why, move.owner, move.owner_in))} != {str}:
+        numbers += [number for abort in move.aborted for number in abort]
+        if any(type(number) is not int for number in numbers) or {*map(type, (move.why, move.owner, move.owner_in))} != {str}:
             raise TypeError("a field has the wrong type")
         if len(bytes.fromhex(move.dropped)) > KEY_BYTES_MAX:
             raise ValueError("a key is too long")
@@ -137,7 +144,7 @@ def decode(value: bytes) -> Move:
 
 
 def find(txn: ReadTxn, volume: int) -> Move:
-    """The record of a volume's move, or NEVER_MOVED. Raises CorruptState."""
+    """Return the record of a volume's move, or NEVER_MOVED. Raises CorruptState."""
     value = txn.get(keys.move(volume))
     return NEVER_MOVED if value is None else decode(value)
 
@@ -147,7 +154,7 @@ def store(txn: WriteTxn, volume: int, move: Move) -> None:
 
 
 def all_moves(txn: ReadTxn) -> Iterator[tuple[int, Move]]:
-    """The sound records, each with its volume."""
+    """Yield (volume, move) for all move records, skipping damaged ones."""
     for key, value in txn.scan(keys.MOVES):
         try:
             yield keys.short_at(key, len(keys.MOVES)), decode(value)
@@ -156,7 +163,10 @@ def all_moves(txn: ReadTxn) -> Iterator[tuple[int, Move]]:
 
 
 def is_frozen(txn: ReadTxn, volume: int) -> bool:
-    """Like `find(...).is_frozen`, and fast enough for each entry. True if the phase is damaged: the volume may be elsewhere."""
+    """Like `find(...).is_frozen`, but fast enough to call for every entry.
+
+    A damaged phase counts as frozen, because another group may own the volume.
+    """
     value = txn.get(keys.move(volume))
     return value is not None and value[:2] not in _SERVED
 
@@ -168,17 +178,19 @@ def may_delete(txn: ReadTxn, volume: int) -> bool:
 
 
 def by_name(txn: ReadTxn, name: str) -> Move:
-    """The record of the volume that has this name here, even if it is away. Raises CorruptState."""
+    """Return the move record of the volume with this name, even if the volume is away. Raises CorruptState."""
     value = txn.get(keys.volume_name(name)) if name.isascii() and len(name) <= NAME_MAX else None
     return NEVER_MOVED if value is None else find(txn, codec.decode_count(value))
 
 
 def incomplete(txn: ReadTxn) -> list[int]:
-    """The volumes of other groups of which this state has keys. Meanwhile it cannot be checked or repaired."""
+    """Return the volumes of other groups that have keys in this state. While there are any, fsck cannot check or repair it."""
     return [volume for volume, move in all_moves(txn) if move.is_away and move.is_under_way]
 
 
 def owner_id(txn: ReadTxn, volume: int, cluster: str) -> str:
-    """The id under which a volume of the Raft cluster `cluster` owns its objects. A restored or promoted copy of a group has
-    a new id, so its volumes must take ownership of their objects."""
+    """Return the cluster id that owns the objects of a volume in the Raft cluster `cluster`.
+
+    A restored or promoted copy of a group has a new id, so its volumes must take ownership of their objects.
+    """
     return find(txn, volume).owner_id(cluster)

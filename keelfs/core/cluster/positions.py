@@ -3,8 +3,8 @@
     MIRRORED_BY   version u8 | index u64 | time i64 | reported i64 | its nodes' addresses | 0 | node | 0 | JSON of Holdings
 
 Objects of files that were removed after the oldest position are kept, because a reader at that mirror may still need them
-(delete_assignments.py). The leader writes the positions down from time to time; its own knowledge is more recent
-(known_mirrors.py). The leader also decides which positions still count, because that depends on a setting.
+(delete_assignments.py). The leader logs the positions periodically, and has more recent ones in memory (known_mirrors.py). The
+leader also decides which positions have expired, because that depends on a setting.
 """
 
 from __future__ import annotations
@@ -29,18 +29,22 @@ MIRRORS_MAX: Final = 64
 CLUSTER_MAX: Final = 64
 SOURCE_MAX: Final = 4096
 COVERS_MAX: Final = 1000
-#: In `Holdings.covers`.
+#: The wildcard for all volumes in `Holdings.covers`.
 ALL: Final = "*"
-#: In `Holdings.incomplete`.
+#: The wildcard for all volumes in `Holdings.incomplete`.
 EVERY_VOLUME: Final = 0
 _FIXED: Final = struct.Struct(">BQqq")
 
 
 class Holdings(NamedTuple):
-    """What a mirror has of one Raft group. `site` identifies the mirror, and is the same in all its groups. `announced`: it is
-    being created, and its server has not reported yet. `in_part`: it has the metadata of some volumes only. `covers`: the
-    volumes whose data is copied to the mirror's own store. `incomplete`: the numbers of those of which that store lacks blocks
-    all the same, because they could not be copied."""
+    """The metadata and data that a mirror holds for one Raft group.
+
+    - `site`: identifies the mirror, and is the same in all its groups.
+    - `announced`: the mirror is being created, and its server has not reported yet.
+    - `in_part`: the mirror has the metadata of only some volumes.
+    - `covers`: the names of the volumes whose data is copied to the mirror's own store.
+    - `incomplete`: the numbers of the covered volumes that have blocks which could not be copied.
+    """
 
     site: str = ""
     announced: bool = False
@@ -53,9 +57,11 @@ class Holdings(NamedTuple):
 NOTHING: Final = Holdings()
 
 
-def holdings_in(told: Any) -> Holdings:
-    """The holdings in an operation or message with the same fields."""
-    return Holdings(told.site, told.announced, told.in_part, told.own_store, tuple(told.covers), tuple(told.incomplete))
+def holdings_in(message: Any) -> Holdings:
+    """Extract the holdings from an operation or a protobuf message that has the same fields."""
+    return Holdings(
+        message.site, message.announced, message.in_part, message.own_store, tuple(message.covers), tuple(message.incomplete)
+    )
 
 
 class MirrorPosition(NamedTuple):
@@ -82,8 +88,8 @@ def decode(key: bytes, value: bytes) -> MirrorPosition:
         raise CorruptState("the position of a mirror has an unknown format")
     _, index, now_ns, reported_ns = _FIXED.unpack_from(value)
     try:
-        source, node, held = value[_FIXED.size :].decode().split("\0")
-        return MirrorPosition(key[1:].decode("ascii"), source, index, now_ns, reported_ns, node, _holdings(held))
+        source, node, holdings_json = value[_FIXED.size :].decode().split("\0")
+        return MirrorPosition(key[1:].decode("ascii"), source, index, now_ns, reported_ns, node, _holdings(holdings_json))
     except (ValueError, TypeError) as error:
         raise CorruptState(f"the position of a mirror cannot be read: {error}") from error
 
@@ -97,7 +103,7 @@ def _holdings(text: str) -> Holdings:
 
 
 def all_positions(txn: ReadTxn) -> Iterator[MirrorPosition]:
-    """All positions, in order of the clusters' ids."""
+    """Yield all positions, ordered by cluster id."""
     for key, value in txn.scan(keys.MIRRORED_BY):
         yield decode(key, value)
 
@@ -112,23 +118,24 @@ def check(cluster: str, source: str, node: str = "", holdings: Holdings = NOTHIN
         raise FsError(errno.EINVAL, "the name of the mirror's node is invalid")
     names = (holdings.site, *holdings.covers)
     is_long = max(len(holdings.covers), len(holdings.incomplete)) > COVERS_MAX
-    if is_long or not all(len(n) <= CLUSTER_MAX and n.isascii() and n.isprintable() for n in names):
+    if is_long or not all(len(name) <= CLUSTER_MAX and name.isascii() and name.isprintable() for name in names):
         raise FsError(errno.EINVAL, "the mirror's ID or its list of volumes is invalid")
 
 
 def note(txn: WriteTxn, ctx: Context, op: NoteMirror) -> Result:
-    """Record what a mirror has. The index may go back: a mirror that started again needs more."""
-    check(op.cluster, op.source, op.node, held := holdings_in(op))
+    """Record a mirror's position. The index may decrease, because a mirror that has started over needs older data."""
+    holdings = holdings_in(op)
+    check(op.cluster, op.source, op.node, holdings)
     key = keys.mirrored_by(op.cluster)
     if txn.get(key) is None and sum(1 for _ in txn.scan(keys.MIRRORED_BY)) >= MIRRORS_MAX:
         raise FsError(errno.ENOSPC, f"{MIRRORS_MAX} clusters mirror this one already; see `keelfs mirror forget`")
     now_ns = min(op.now_ns, ctx.entry_ns)
-    txn.put(key, encode(MirrorPosition(op.cluster, op.source, op.index, now_ns, ctx.entry_ns, op.node, held)))
+    txn.put(key, encode(MirrorPosition(op.cluster, op.source, op.index, now_ns, ctx.entry_ns, op.node, holdings)))
     return Result(count=1)
 
 
 def forget(txn: WriteTxn, _: Context, op: ForgetMirror) -> Result:
-    """Delete a mirror's position. count 1: there was one."""
+    """Delete a mirror's position. The result's `count` is 1 if it existed."""
     key = keys.mirrored_by(op.cluster)
     if txn.get(key) is None:
         return Result()

@@ -34,17 +34,21 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 VERSION: Final = b"\x01"
 EPOCH_MAX: Final = 1 << 32
-#: A promotion skips so many versions, because mounts may have seen some that the mirror never got. The wire has 44 bits.
+#: A promotion skips this many versions, because mounts may have seen versions that the mirror never received. Versions have 44
+#: bits on the wire.
 VERSIONS_APART: Final = 1 << 30
-#: How `text` begins. The health check recognizes a fenced node by it.
+#: The start of the message that `text` returns. The health check recognizes a fenced node by it.
 REPLACED: Final = "this cluster was replaced and accepts no writes"
 
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """One cluster's replacement by another. `cluster` and `source` are the other cluster's id and the admin addresses of its
-    nodes. `index` and `digest` are those of the replaced cluster's last record that its successor has; 0: all before the fence.
-    `at` is the entry of this cluster that records the handover."""
+    """The record of one cluster's replacement by another.
+
+    `cluster` and `source` are the other cluster's id and the admin addresses of its nodes. `index` and `digest` identify the
+    last record of the replaced cluster that the successor has; index 0 means all records before the fence. `at` is the index of
+    this cluster's entry that records the handover.
+    """
 
     epoch: int
     cluster: str
@@ -53,15 +57,15 @@ class Handover:
     digest: str  # hexadecimal
     at: int
     clients: str = ""  # addresses where the other cluster serves clients, separated by commas; only for a successor
-    own: str = ""  # who was promoted, in its own words: a copy of it that is restored elsewhere is another cluster
+    own: str = ""  # the promoted cluster's own id; a copy that is restored elsewhere has a different id
     ahead: int = 0  # only for an epoch: see `versions_ahead`
     store: str = ""  # only for an epoch: where the backups of a promoted mirror with its own store belong
     backups: str = ""  # with `store`: the archive and the store of the backups at that time
     former_store: str = ""  # only in a switchover: the store that the former owner keeps as a mirror
 
 
-def encode(turn: Handover) -> bytes:
-    return VERSION + json.dumps(asdict(turn), sort_keys=True).encode()
+def encode(handover: Handover) -> bytes:
+    return VERSION + json.dumps(asdict(handover), sort_keys=True).encode()
 
 
 def decode(value: bytes) -> Handover:
@@ -69,89 +73,95 @@ def decode(value: bytes) -> Handover:
     if value[:1] != VERSION:
         raise CorruptState("the record of the data's owner has an unknown format")
     try:
-        turn = Handover(**json.loads(value[1:]))
-        bytes.fromhex(turn.digest)
-        if min(turn.epoch, turn.index, turn.at, turn.ahead) < 0 or not turn.cluster:
-            raise ValueError(f"{turn}")
+        handover = Handover(**json.loads(value[1:]))
+        bytes.fromhex(handover.digest)
+        if min(handover.epoch, handover.index, handover.at, handover.ahead) < 0 or not handover.cluster:
+            raise ValueError(f"{handover}")
     except (ValueError, TypeError) as error:
         raise CorruptState(f"the record of the data's owner cannot be read: {error}") from error
-    return turn
+    return handover
 
 
 def predecessor(txn: ReadTxn) -> Handover | None:
-    """The cluster that this one has replaced, or None."""
+    """Return the handover in which this cluster replaced another one, or None."""
     value = txn.get(keys.EPOCH)
     return None if value is None else decode(value)
 
 
 def fence(txn: ReadTxn) -> Handover | None:
-    """The cluster that has replaced this one. None: this cluster owns its data."""
+    """Return the handover in which another cluster replaced this one, or None if this cluster owns its data."""
     value = txn.get(keys.FENCE)
     return None if value is None else decode(value)
 
 
 def pause(txn: ReadTxn) -> Handover | None:
-    """The fence with which a switchover has paused this cluster, or None."""
-    turn = fence(txn)
-    return turn if turn is not None and turn.former_store else None
+    """Return the fence with which a switchover has paused this cluster, or None."""
+    handover = fence(txn)
+    return handover if handover is not None and handover.former_store else None
 
 
 def switchover(txn: ReadTxn) -> Handover | None:
-    """The last promotion, if it was a switchover."""
-    turn = predecessor(txn)
-    return turn if turn is not None and turn.former_store else None
+    """Return the last promotion if it was a switchover, and None otherwise."""
+    handover = predecessor(txn)
+    return handover if handover is not None and handover.former_store else None
 
 
 def epoch(txn: ReadTxn) -> int:
-    turn = predecessor(txn)
-    return turn.epoch if turn is not None else 0
+    handover = predecessor(txn)
+    return handover.epoch if handover is not None else 0
 
 
 def versions_ahead(txn: ReadTxn) -> int:
-    """What is added to the index of a log entry to get its version. 0 if the record is damaged: that must not stop every
-    entry, and fsck reports it."""
-    value, moved = txn.get(keys.EPOCH), txn.get(keys.AHEAD)
-    return 0 if value is None and moved is None else _ahead(value, moved)
+    """Return the offset from the index of a log entry to its version.
+
+    A damaged record gives 0, because raising would make every entry fail. fsck reports the damage.
+    """
+    epoch_value, ahead_value = txn.get(keys.EPOCH), txn.get(keys.AHEAD)
+    return 0 if epoch_value is None and ahead_value is None else _ahead(epoch_value, ahead_value)
 
 
 @lru_cache(4)  # each entry reads it
-def _ahead(value: bytes | None, moved: bytes | None) -> int:
+def _ahead(epoch_value: bytes | None, ahead_value: bytes | None) -> int:
     try:
-        return max(decode(value).ahead if value else 0, codec.decode_counter(moved) if moved else 0)
+        return max(decode(epoch_value).ahead if epoch_value else 0, codec.decode_counter(ahead_value) if ahead_value else 0)
     except CorruptState:
         return 0
 
 
 def log_index(txn: ReadTxn, ctx: Context) -> int:
-    """The index of the entry that is being applied."""
+    """Return the index of the entry that is being applied."""
     return ctx.version - versions_ahead(txn)
 
 
-def text(turn: Handover) -> str:
-    """A description of the fence for users."""
-    where = f"keel://{turn.clients}" if turn.clients else turn.source
-    return f"{REPLACED}: cluster {turn.cluster} at {where} owns the data (epoch {turn.epoch})"
+def text(handover: Handover) -> str:
+    """Describe a fence for users."""
+    where = f"keel://{handover.clients}" if handover.clients else handover.source
+    return f"{REPLACED}: cluster {handover.cluster} at {where} owns the data (epoch {handover.epoch})"
 
 
-def require_newer(txn: ReadTxn, claimed: int) -> None:
+def require_newer(txn: ReadTxn, claimed_epoch: int) -> None:
     """Raise FsError (EINVAL) unless the epoch that another cluster claims is above this one's."""
-    if claimed <= epoch(txn):
-        raise FsError(errno.EINVAL, f"epoch {claimed} is over: this cluster owns its data since epoch {epoch(txn)}")
+    if claimed_epoch <= epoch(txn):
+        raise FsError(errno.EINVAL, f"epoch {claimed_epoch} is over: this cluster owns its data since epoch {epoch(txn)}")
 
 
 def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:
-    """Fence this cluster. `first`: the entry of the fence; count 1: the fence is new. Raises FsError: EEXIST if another cluster
-    was first, EINVAL if the epoch is not above this cluster's."""
+    """Fence this cluster. The result has the index of the fence in `first`, and `count` 1 if the fence is new.
+
+    Raises EEXIST if a different cluster has fenced this one already, and EINVAL if the epoch is not above this cluster's.
+    """
     positions.check(op.cluster, op.source)
     if op.epoch > EPOCH_MAX or len(op.digest) > DIGEST_BYTES or len(op.clients) > positions.SOURCE_MAX:
         raise FsError(errno.EINVAL, "invalid epoch or record")
-    before = fence(txn)
-    if before is not None:
-        if before.cluster == op.cluster:
-            return Result(first=before.at)
-        raise FsError(errno.EEXIST, f"cluster {before.cluster} at {before.source} was promoted before (epoch {before.epoch})")
+    existing = fence(txn)
+    if existing is not None:
+        if existing.cluster == op.cluster:
+            return Result(first=existing.at)
+        raise FsError(
+            errno.EEXIST, f"cluster {existing.cluster} at {existing.source} was promoted before (epoch {existing.epoch})"
+        )
     require_newer(txn, op.epoch)
-    at = log_index(txn, ctx)
-    turn = Handover(op.epoch, op.cluster, op.source, op.index, op.digest.hex(), at, op.clients, former_store=op.store)
-    txn.put(keys.FENCE, encode(turn))
-    return Result(first=at, count=1)
+    index = log_index(txn, ctx)
+    handover = Handover(op.epoch, op.cluster, op.source, op.index, op.digest.hex(), index, op.clients, former_store=op.store)
+    txn.put(keys.FENCE, encode(handover))
+    return Result(first=index, count=1)

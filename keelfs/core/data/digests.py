@@ -1,7 +1,7 @@
 """The digests of a slice's blocks, with which readers verify what other members of a cache group send them.
 
 The writer commits them together with the slice, and they never change. They are deleted with the slice's last owner. A slice
-may have none: then no group shares it. The servers do not interpret them (docs/internals/objects.md, "Digests").
+may have none, and then no cache group shares it. The servers do not interpret digests (docs/internals/objects.md, "Digests").
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 DIGEST_BYTES: Final = 32
 _VERSION: Final = bytes([codec.VERSION])
-#: An answer covers the wanted chunk and its neighbours, so that a reader seldom asks.
+#: An answer covers this many chunks around the requested one, so that a reader needs few requests.
 _CHUNKS: Final = 16
 _ANSWER_SLICES_MAX: Final = 1024
 _ANSWER_BYTES_MAX: Final = 256 << 10
@@ -27,7 +27,7 @@ _ANSWER_BYTES_MAX: Final = 256 << 10
 
 def keep(txn: WriteTxn, volume: int, slice_id: int, size: int, digests: bytes) -> None:
     """Record the digests of a new slice of `size` bytes. They are ignored unless there is one for each block."""
-    if digests and txn.get(keys.volume(volume)) is not None:  # a lease holder has no volume record, and needs no digests
+    if digests and txn.get(keys.volume(volume)) is not None:  # a leaseholder has no volume record, and needs no digests
         block_bytes = _block_bytes(txn.get(keys.volume(volume)) or b"")
         if len(digests) == -(-size // block_bytes) * DIGEST_BYTES:
             txn.put(keys.digests(slice_id), _VERSION + digests)
@@ -46,29 +46,29 @@ def decode(value: bytes) -> bytes:
 
 
 def of_slice(txn: ReadTxn, slice_id: int) -> bytes:
-    """One for each block, or none. Raises CorruptState."""
+    """Return the concatenated digests of a slice's blocks, or b"" if it has none. Raises CorruptState."""
     value = txn.get(keys.digests(slice_id))
     return b"" if value is None else decode(value)
 
 
-def around(txn: ReadTxn, ino: int, chunk: int, wanted: int) -> dict[int, bytes]:
-    """The digests of a slice in a file's chunk, and of other slices near it. Empty if the chunk does not have that slice."""
-    if not extents.holds(txn.get(keys.chunk(ino, chunk)) or extents.EMPTY, wanted):
+def around(txn: ReadTxn, ino: int, chunk: int, target_slice: int) -> dict[int, bytes]:
+    """Return the digests of a slice and of nearby slices in the file, by slice. Empty if the chunk lacks `target_slice`."""
+    if not extents.holds(txn.get(keys.chunk(ino, chunk)) or extents.EMPTY, target_slice):
         return {}
-    found = {wanted: of_slice(txn, wanted)}
+    by_slice = {target_slice: of_slice(txn, target_slice)}
     size = 0
     for slice_id in _slices_near(txn, ino, chunk):
-        if size >= _ANSWER_BYTES_MAX or len(found) >= _ANSWER_SLICES_MAX:
+        if size >= _ANSWER_BYTES_MAX or len(by_slice) >= _ANSWER_SLICES_MAX:
             break
-        found[slice_id] = of_slice(txn, slice_id)
-        size += len(found[slice_id])
-    return found
+        by_slice[slice_id] = of_slice(txn, slice_id)
+        size += len(by_slice[slice_id])
+    return by_slice
 
 
 def _slices_near(txn: ReadTxn, ino: int, chunk: int) -> Iterator[int]:
     """Yield the slices of a chunk, then of its neighbors. A fragmented chunk ends the search, which bounds its cost."""
-    left = _ANSWER_SLICES_MAX * extents.RECORD_BYTES
-    for other in range(_CHUNKS):
-        if left > 0 and (value := txn.get(keys.chunk(ino, chunk ^ other))) is not None:
-            left -= len(value)
-            yield from (one.slice for one in extents.slices(value) if not one.inline and one.slice != ZEROS)
+    budget_bytes = _ANSWER_SLICES_MAX * extents.RECORD_BYTES
+    for low_bits in range(_CHUNKS):
+        if budget_bytes > 0 and (value := txn.get(keys.chunk(ino, chunk ^ low_bits))) is not None:
+            budget_bytes -= len(value)
+            yield from (ref.slice for ref in extents.slices(value) if not ref.inline and ref.slice != ZEROS)

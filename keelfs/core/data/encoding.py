@@ -1,7 +1,7 @@
 """The rules for a volume's settings `compression` and `encryption` (docs/concepts/encryption.md).
 The service sees only wrapped keys.
 
-A lost data key means lost data. So data keys can only be added or wrapped anew, and each change must build on the last one.
+A lost data key means lost data. So data keys can only be added or rewrapped, and each change must build on the last one.
 """
 
 from __future__ import annotations
@@ -25,13 +25,16 @@ _WRAPPED: Final = re.compile(r"[0-9a-f]{80}")
 
 
 def changed(settings: dict[str, Any], changes: dict[str, Any], next_slice: int) -> dict[str, Any]:
-    """The changes as they are stored. A new data key applies from `next_slice` on. Raises FsError."""
+    """Validate changes of the settings, and return them in their stored form. Raises FsError.
+
+    A new data key applies to slices from `next_slice` on.
+    """
     stored = dict(changes)
     if "compression" in changes and check_compression(changes["compression"]) == "none" and "compression" not in settings:
-        del stored["compression"]  # the setting tells that objects may be compressed
+        del stored["compression"]  # the presence of the setting means that objects may be compressed
     if "encryption" in changes:
         stored["encryption"] = _next_encryption(settings, changes["encryption"], next_slice)
-        stored["inline_bytes"] = 0  # inline data would be plain
+        stored["inline_bytes"] = 0  # inline data would not be encrypted
     return stored
 
 
@@ -47,12 +50,15 @@ def check_compression(value: object) -> object:
 
 
 def check_encryption(value: Any, *, may_be_open: bool = False) -> Any:
-    """Validate and return an encryption setting. With `may_be_open`, first slices may be null. Raises FsError."""
+    """Validate and return an encryption setting. Raises FsError.
+
+    With `may_be_open`, the first slice of a data key may still be null.
+    """
     if not (
-        _has(value, serial=int, key_id=str, data_keys=list)
+        _has_fields(value, serial=int, key_id=str, data_keys=list)
         and _ID.fullmatch(value["key_id"])
         and value["data_keys"]
-        and all(_is_data_key(one, may_be_open) for one in value["data_keys"])
+        and all(_is_data_key(key, may_be_open) for key in value["data_keys"])
     ):
         raise FsError(errno.EINVAL, "encryption is invalid; set it with `keelfs volume key`")
     if len(value["data_keys"]) > DATA_KEYS_MAX:
@@ -60,27 +66,27 @@ def check_encryption(value: Any, *, may_be_open: bool = False) -> Any:
     return value
 
 
-def _has(value: object, **fields: type) -> bool:
-    return isinstance(value, dict) and {name: type(one) for name, one in value.items()} == fields
+def _has_fields(value: object, **fields: type) -> bool:
+    return isinstance(value, dict) and {name: type(field) for name, field in value.items()} == fields
 
 
-def _is_data_key(one: Any, may_be_open: bool) -> bool:
+def _is_data_key(key: Any, may_be_open: bool) -> bool:
     return bool(
-        _has(one, id=str, wrapped=str, first=dict)
-        and _ID.fullmatch(one["id"])
-        and _WRAPPED.fullmatch(one["wrapped"])
-        and all(type(first) is int or (first is None and may_be_open) for first in one["first"].values())
+        _has_fields(key, id=str, wrapped=str, first=dict)
+        and _ID.fullmatch(key["id"])
+        and _WRAPPED.fullmatch(key["wrapped"])
+        and all(type(first) is int or (first is None and may_be_open) for first in key["first"].values())
     )
 
 
-def _next_encryption(settings: dict[str, Any], given: Any, next_slice: int) -> object:
-    check_encryption(given, may_be_open=True)
+def _next_encryption(settings: dict[str, Any], proposed: Any, next_slice: int) -> object:
+    check_encryption(proposed, may_be_open=True)
     old: Any = check_encryption(settings["encryption"]) if "encryption" in settings else {"serial": 0, "data_keys": []}
-    if given["serial"] != old["serial"] + 1:
+    if proposed["serial"] != old["serial"] + 1:
         raise FsError(errno.EAGAIN, "the volume's keys have changed meanwhile; repeat the command")
     count = len(old["data_keys"])
-    kept, added = given["data_keys"][:count], given["data_keys"][count:]
-    if [(one["id"], one["first"]) for one in kept] != [(one["id"], one["first"]) for one in old["data_keys"]]:
+    existing, added = proposed["data_keys"][:count], proposed["data_keys"][count:]
+    if [(key["id"], key["first"]) for key in existing] != [(key["id"], key["first"]) for key in old["data_keys"]]:
         raise FsError(errno.EINVAL, "data keys cannot be removed or changed")
-    own = {settings.get("uuid", ""): next_slice}
-    return check_encryption(given | {"data_keys": kept + [one | {"first": one["first"] | own} for one in added]})
+    first_slice = {settings.get("uuid", ""): next_slice}
+    return check_encryption(proposed | {"data_keys": existing + [key | {"first": key["first"] | first_slice} for key in added]})

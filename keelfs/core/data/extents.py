@@ -37,15 +37,16 @@ _ID_AT: Final = 8
 _LENGTH_AT: Final = 4
 _SIZE_AT: Final = 20
 _INLINE: Final = 1 << 31
-_NOT_INLINE: Final = bytes(range(128))  # as the first byte of a size
+_NOT_INLINE: Final = bytes(range(128))  # the possible first bytes of a size without the inline flag
 #: Up to this many slices are searched for one by one.
 _FEW: Final = 8
-#: A chunk is charged for the state that it takes, if that is more than its data: this much for each extent, and a part of its
-#: inline slices, which stay whole when they are cut. The first chunk has an allowance, so that small files pay for data only.
+#: A chunk is charged for its metadata if that exceeds its data: EXTENT_CHARGE bytes for each extent, plus 1/_INLINE_PART of its
+#: inline slices, which are stored whole even if they are partly overwritten. The first chunk has an allowance, so that small
+#: files are charged only for their data.
 EXTENT_CHARGE: Final = 64
 _INLINE_PART: Final = 4
 _ALLOWANCE: Final = 4096
-#: The work of deleting or copying a chunk is counted in slices. The record itself is as much as this many.
+#: The work of deleting or copying a chunk is counted in slices. The chunk's record itself counts as this many slices.
 _RECORD_WORK: Final = 3
 _EXTENTS_PER_SLICE: Final = 16
 
@@ -66,7 +67,7 @@ class Spliced(NamedTuple):
 
 
 def check(value: bytes) -> int:
-    """The number of extents; CorruptState if the bytes are not valid extents."""
+    """Validate the length and version of a chunk's value, and return its number of extents. Raises CorruptState."""
     if len(value) % RECORD_BYTES != 1 or value[0] != VERSION:
         raise CorruptState(f"extents: {len(value)} bytes that start with {value[:16].hex()}")
     return len(value) // RECORD_BYTES
@@ -78,11 +79,11 @@ def encode(extents: Iterable[Extent]) -> bytes:
 
 def decode(value: bytes) -> list[Extent]:
     check(value)
-    return [Extent._make(one) for one in fields(memoryview(value)[1:])]
+    return [Extent._make(extent_fields) for extent_fields in fields(memoryview(value)[1:])]
 
 
 def fields(records: bytes | memoryview) -> list[tuple[int, int, int, int, int, bool]]:
-    """The fields of extents. `records` holds complete extents, without the version byte."""
+    """Decode extents into plain tuples. `records` holds complete extents, without the version byte."""
     return [
         (pos, length, slice_id, off, size & ~_INLINE, size >= _INLINE)
         for pos, length, slice_id, off, size in _RECORD.iter_unpack(records)
@@ -90,136 +91,136 @@ def fields(records: bytes | memoryview) -> list[tuple[int, int, int, int, int, b
 
 
 def run(before: int) -> bytes:
-    """The record of a chunk of zeros that also stands for the `before` chunks before it."""
+    """Return the record of a chunk of zeros that also represents the `before` preceding chunks."""
     return EMPTY + _pack(Extent(0, CHUNK_BYTES, ZEROS, before, 0, False))
 
 
 def run_before(value: bytes) -> int:
-    """The number of chunks before its own that a record stands for."""
+    """Return how many preceding chunks a record represents, or 0 if it is not a run."""
     if len(value) != len(EMPTY) + RECORD_BYTES:
         return 0
-    one = _at(value, 0)
-    return one.off if one.slice == ZEROS else 0
+    extent = _extent_at(value, 0)
+    return extent.off if extent.slice == ZEROS else 0
 
 
-def splice(value: bytes, *written: Extent) -> Spliced:
+def splice(value: bytes, *new_extents: Extent) -> Spliced:
     """Write extents over the chunk, one after the other; slice 0 makes a hole of its range."""
-    if value == EMPTY and len(written) == 1 and written[0].slice:
-        return Spliced(EMPTY + _pack(written[0]), [])
+    if value == EMPTY and len(new_extents) == 1 and new_extents[0].slice:
+        return Spliced(EMPTY + _pack(new_extents[0]), [])
     check(value)
-    row = bytearray(value)
-    cut = [_put(row, one.pos, one.pos + one.length, (one,) if one.slice else ()) for one in written]
-    return _spliced(bytes(row), b"".join(cut))
+    buffer = bytearray(value)
+    cut = [_put(buffer, extent.pos, extent.pos + extent.length, (extent,) if extent.slice else ()) for extent in new_extents]
+    return _spliced(bytes(buffer), b"".join(cut))
 
 
-def replace(value: bytes, start: int, end: int, laid: Sequence[Extent]) -> Spliced:
-    """Replace the contents of the range by `laid` (sorted, disjoint, within the range)."""
+def replace(value: bytes, start: int, end: int, new_extents: Sequence[Extent]) -> Spliced:
+    """Replace the contents of a range with `new_extents`, which must be sorted, disjoint and within the range."""
     check(value)
-    row = bytearray(value)
-    cut = _put(row, start, end, laid)
-    return _spliced(bytes(row), cut)
+    buffer = bytearray(value)
+    cut = _put(buffer, start, end, new_extents)
+    return _spliced(bytes(buffer), cut)
 
 
 def _spliced(value: bytes, cut: bytes) -> Spliced:
-    return Spliced(value, unheld(value, _held(cut)) if cut else [])
+    return Spliced(value, unheld(value, _slices_in(cut)) if cut else [])
 
 
-def _put(row: bytearray, start: int, end: int, laid: Sequence[Extent]) -> bytes:
+def _put(buffer: bytearray, start: int, end: int, new_extents: Sequence[Extent]) -> bytes:
     """Like `replace`, in place. Returns the records that were cut or removed."""
-    count = len(row) // RECORD_BYTES
-    if laid and ZEROS in (laid[0].slice, laid[-1].slice):
-        start, end, laid = _joined(row, count, start, end, laid)
-    low = _first_ending_after(row, count, start)
-    high = low + 1 if low < count and _at(row, low).pos < end else low
-    if high < count and _at(row, high).pos < end:  # seldom, so most writes need one search
-        high = _first_from(row, count, end, high)
-    middle = [_pack(one) for one in laid]
+    count = len(buffer) // RECORD_BYTES
+    if new_extents and ZEROS in (new_extents[0].slice, new_extents[-1].slice):
+        start, end, new_extents = _merge_zeros(buffer, count, start, end, new_extents)
+    low = _first_ending_after(buffer, count, start)
+    high = low + 1 if low < count and _extent_at(buffer, low).pos < end else low
+    if high < count and _extent_at(buffer, high).pos < end:  # this is rare, so most writes need only one search
+        high = _first_from(buffer, count, end, high)
+    middle = [_pack(extent) for extent in new_extents]
     if low < high:
-        first, last = _at(row, low), _at(row, high - 1)
+        first, last = _extent_at(buffer, low), _extent_at(buffer, high - 1)
         if first.pos < start:
             middle.insert(0, _pack(clip(first, 0, start)))
         if last.pos + last.length > end:
             middle.append(_pack(clip(last, end, CHUNK_BYTES)))
-    place = slice(1 + low * RECORD_BYTES, 1 + high * RECORD_BYTES)
-    cut = bytes(row[place])
-    row[place] = b"".join(middle)
+    span = slice(1 + low * RECORD_BYTES, 1 + high * RECORD_BYTES)
+    cut = bytes(buffer[span])
+    buffer[span] = b"".join(middle)
     return cut
 
 
 def fill(value: bytes, start: int, end: int) -> Spliced:
     """Fill the holes of a range with zeros."""
-    laid: list[Extent] = []
-    at = start
-    for one in within(value, start, end):
-        if one.pos > at:
-            append(laid, zeros(at, one.pos - at))
-        append(laid, one)
-        at = one.pos + one.length
-    if at < end:
-        append(laid, zeros(at, end - at))
-    return replace(value, start, end, laid)
+    new_extents: list[Extent] = []
+    pos = start
+    for extent in within(value, start, end):
+        if extent.pos > pos:
+            append(new_extents, zeros(pos, extent.pos - pos))
+        append(new_extents, extent)
+        pos = extent.pos + extent.length
+    if pos < end:
+        append(new_extents, zeros(pos, end - pos))
+    return replace(value, start, end, new_extents)
 
 
 def zeros(pos: int, length: int) -> Extent:
-    """An extent that is allocated and was never written."""
+    """Return an extent that is allocated and was never written."""
     return Extent(pos, length, ZEROS, 0, 0, False)
 
 
 def within(value: bytes, start: int, end: int) -> list[Extent]:
-    """The extents in a range, clipped to it."""
-    found = indexes(value, start, end)
-    row = decode(EMPTY + value[1 + found.start * RECORD_BYTES : 1 + found.stop * RECORD_BYTES])
-    if row:
-        row[0] = clip(row[0], start, end)
-        row[-1] = clip(row[-1], start, end)
-    return row
+    """Return the extents in a range, clipped to it."""
+    index_range = indexes(value, start, end)
+    extents = decode(EMPTY + value[1 + index_range.start * RECORD_BYTES : 1 + index_range.stop * RECORD_BYTES])
+    if extents:
+        extents[0] = clip(extents[0], start, end)
+        extents[-1] = clip(extents[-1], start, end)
+    return extents
 
 
 def indexes(value: bytes, start: int, end: int) -> range:
-    """The indexes of the extents in a range. None of them is decoded."""
+    """Return the indexes of the extents that overlap a range, without decoding them all."""
     count = check(value)
     return range(_first_ending_after(value, count, start), _first_from(value, count, end))
 
 
 def position(value: bytes, index: int) -> int:
-    """Where an extent starts in the chunk."""
-    return _at(value, index).pos
+    """Return the offset in the chunk at which the extent with this index starts."""
+    return _extent_at(value, index).pos
 
 
 def covering(value: bytes, pos: int) -> Extent | None:
-    """The whole extent that holds this byte."""
+    """Return the unclipped extent that covers byte `pos`, or None if that byte is in a hole."""
     count = check(value)
     index = _first_ending_after(value, count, pos)
-    return one if index < count and (one := _at(value, index)).pos <= pos else None
+    return extent if index < count and (extent := _extent_at(value, index)).pos <= pos else None
 
 
 def used_ranges(value: bytes, slice_id: int) -> Iterator[tuple[int, int]]:
-    """Start and end, within the slice, of each of its extents."""
+    """Yield (start, end) within the slice for each extent that refers to it."""
     check(value)
-    wanted, at = _ID.pack(slice_id), 0
-    while (at := value.find(wanted, at + 1)) >= 0:
-        if (at - 1) % RECORD_BYTES == _ID_AT:
-            _, length, _, off, _ = _RECORD.unpack_from(value, at - _ID_AT)
+    needle, offset = _ID.pack(slice_id), 0
+    while (offset := value.find(needle, offset + 1)) >= 0:
+        if (offset - 1) % RECORD_BYTES == _ID_AT:
+            _, length, _, off, _ = _RECORD.unpack_from(value, offset - _ID_AT)
             yield off, off + length
 
 
-def clip(one: Extent, start: int, end: int) -> Extent:
-    """The part of an extent that is in the range. Its length is 0 or less if there is none."""
-    pos, length, slice_id, off, size, inline = one
+def clip(extent: Extent, start: int, end: int) -> Extent:
+    """Return the part of an extent that is in the range. Its length is 0 or less if there is none."""
+    pos, length, slice_id, off, size, inline = extent
     skip = max(start - pos, 0)
     length = min(pos + length, end) - pos - skip
     return Extent(pos + skip, length, slice_id, off + skip if slice_id != ZEROS else 0, size, inline)
 
 
-def append(row: list[Extent], one: Extent) -> None:
-    """Append an extent that lies after all others in the row, merging it with the last one if it continues that."""
-    if row:
-        last = row[-1]
-        following = 0 if one.slice == ZEROS else last.off + last.length
-        if last.slice == one.slice and last.pos + last.length == one.pos and one.off == following:
-            row[-1] = last._replace(length=last.length + one.length)
+def append(extents: list[Extent], extent: Extent) -> None:
+    """Append an extent that lies after all others in the list, merging it with the last one if they are contiguous."""
+    if extents:
+        last = extents[-1]
+        following = 0 if extent.slice == ZEROS else last.off + last.length
+        if last.slice == extent.slice and last.pos + last.length == extent.pos and extent.off == following:
+            extents[-1] = last._replace(length=last.length + extent.length)
             return
-    row.append(one)
+    extents.append(extent)
 
 
 def truncate(value: bytes, length: int) -> Spliced:
@@ -228,30 +229,30 @@ def truncate(value: bytes, length: int) -> Spliced:
 
 
 def slices(value: bytes) -> list[Held]:
-    """Every slice of the chunk once, in the order of its first extent."""
+    """Return the distinct slices of a chunk, in the order of their first extents."""
     check(value)
-    return _held(value[1:])
+    return _slices_in(value[1:])
 
 
-def _held(records: bytes) -> list[Held]:
-    found = dict.fromkeys(_ID_AND_SIZE.iter_unpack(records))
-    return [Held(number, size & ~_INLINE, size >= _INLINE) for number, size in found if number != ZEROS]
+def _slices_in(records: bytes) -> list[Held]:
+    pairs = dict.fromkeys(_ID_AND_SIZE.iter_unpack(records))
+    return [Held(number, size & ~_INLINE, size >= _INLINE) for number, size in pairs if number != ZEROS]
 
 
 def in_objects(value: bytes) -> list[tuple[int, int]]:
-    """The number and size of each slice that is not inline."""
-    found = (_ID_AND_SIZE.unpack_from(value, 1),) if check(value) == 1 else dict.fromkeys(_ID_AND_SIZE.iter_unpack(value[1:]))
-    return [one for one in found if one[1] < _INLINE and one[0] != ZEROS]
+    """Return the number and size of each slice that is not inline."""
+    pairs = (_ID_AND_SIZE.unpack_from(value, 1),) if check(value) == 1 else dict.fromkeys(_ID_AND_SIZE.iter_unpack(value[1:]))
+    return [pair for pair in pairs if pair[1] < _INLINE and pair[0] != ZEROS]
 
 
 def numbers(value: bytes) -> set[int]:
-    """The numbers of the chunk's slices."""
+    """Return the numbers of the chunk's slices."""
     check(value)
     return dict(_ID_AND_SIZE.iter_unpack(value[1:])).keys() - {ZEROS}
 
 
 def work(value: bytes) -> int:
-    """What it takes to delete or copy a chunk, in slices."""
+    """Estimate the work of deleting or copying a chunk, counted in slices."""
     count = check(value)
     return _RECORD_WORK + (count if count <= _FEW else len(numbers(value)) + count // _EXTENTS_PER_SLICE)
 
@@ -265,13 +266,13 @@ def require_capacity(index: int, old: bytes, new: bytes) -> None:
         raise FsError(errno.EFBIG, f"chunk {index} would have more than {CHUNK_SLICES_MAX} slices; compact the file")
 
 
-def distinct(row: Iterable[Extent]) -> list[Held]:
-    """Every slice of these extents once."""
-    return list(dict.fromkeys(Held(one.slice, one.size, one.inline) for one in row if one.slice != ZEROS))
+def distinct(extents: Iterable[Extent]) -> list[Held]:
+    """Return the distinct slices of these extents."""
+    return list(dict.fromkeys(Held(extent.slice, extent.size, extent.inline) for extent in extents if extent.slice != ZEROS))
 
 
 def inline_bytes(value: bytes) -> int:
-    """The size of all inline slices of a record."""
+    """Return the total size of a chunk's inline slices."""
     count = len(value[1 + _SIZE_AT :: RECORD_BYTES].rstrip(_NOT_INLINE))  # up to the last inline extent
     if not count:
         return 0
@@ -281,8 +282,11 @@ def inline_bytes(value: bytes) -> int:
 
 
 def allocated(index: int, value: bytes) -> int:
-    """The bytes that are charged for the record of chunk `index`: those that its extents cover, in all chunks that it stands
-    for, or more if it takes much state (EXTENT_CHARGE). Removing extents never raises this."""
+    """Return the bytes that are charged for the record of chunk `index`.
+
+    These are the bytes that its extents cover, in all chunks that it represents, or the charge for its metadata (EXTENT_CHARGE)
+    if that is higher. Removing extents never increases the result.
+    """
     count = check(value)
     covered: int
     inline: int
@@ -291,8 +295,8 @@ def allocated(index: int, value: bytes) -> int:
         if slice_id == ZEROS:
             covered += off * CHUNK_BYTES
         inline = size - _INLINE if size >= _INLINE else 0
-    elif count:  # byte by byte, which needs no object for each extent
-        covered = sum([sum(value[1 + _LENGTH_AT + at :: RECORD_BYTES]) << 24 - 8 * at for at in range(4)])
+    elif count:  # sum the lengths one byte column at a time, which avoids creating an object for each extent
+        covered = sum([sum(value[1 + _LENGTH_AT + byte :: RECORD_BYTES]) << 24 - 8 * byte for byte in range(4)])
         inline = inline_bytes(value)
     else:
         return 0
@@ -306,7 +310,7 @@ def of_small_file(length: int, slice_id: int, off: int, size: int, inline: bool)
 
 
 def growth(index: int, old: bytes, new: bytes) -> int:
-    """The change in `allocated` from the old record to the new one."""
+    """Return the change in `allocated` from the old record to the new one."""
     return allocated(index, new) - allocated(index, old)
 
 
@@ -315,61 +319,63 @@ def _pack(extent: Extent) -> bytes:
     return _RECORD.pack(pos, length, slice_id, off, size | _INLINE if inline else size)
 
 
-def _at(value: bytes | bytearray, index: int) -> Extent:
+def _extent_at(value: bytes | bytearray, index: int) -> Extent:
     pos, length, slice_id, off, size = _RECORD.unpack_from(value, 1 + index * RECORD_BYTES)
     return Extent(pos, length, slice_id, off, size & ~_INLINE, size >= _INLINE)
 
 
 def _first_from(value: bytes | bytearray, count: int, pos: int, low: int = 0) -> int:
-    """The index of the first extent that starts at or after `pos`."""
+    """Return the index of the first extent that starts at or after `pos`."""
     return bisect_left(range(1, count * RECORD_BYTES, RECORD_BYTES), (pos,), low, key=partial(_POS.unpack_from, value))
 
 
 def _first_ending_after(value: bytes | bytearray, count: int, pos: int) -> int:
-    """The index of the first extent that ends after `pos`."""
+    """Return the index of the first extent that ends after `pos`."""
     index = _first_from(value, count, pos)
     if index:
-        before = _at(value, index - 1)
+        before = _extent_at(value, index - 1)
         if before.pos + before.length > pos:
             return index - 1
     return index
 
 
-def _joined(value: bytearray, count: int, start: int, end: int, laid: Sequence[Extent]) -> tuple[int, int, Sequence[Extent]]:
-    """The range and its new extents, extended by the zeros that adjoin it."""
-    grown = list(laid)
-    first, last = laid[0], laid[-1]
+def _merge_zeros(
+    value: bytearray, count: int, start: int, end: int, new_extents: Sequence[Extent]
+) -> tuple[int, int, Sequence[Extent]]:
+    """Extend a range and its new extents over adjacent extents of zeros. Returns the new start, end and extents."""
+    extended = list(new_extents)
+    first, last = new_extents[0], new_extents[-1]
     if first.slice == ZEROS and first.pos == start and start:
         index = _first_ending_after(value, count, start - 1)
-        near = _at(value, index) if index < count else first
-        if near.slice == ZEROS and near.pos < start:
-            grown[0] = first._replace(pos=near.pos, length=first.length + start - near.pos)
-            start = near.pos
+        neighbor = _extent_at(value, index) if index < count else first
+        if neighbor.slice == ZEROS and neighbor.pos < start:
+            extended[0] = first._replace(pos=neighbor.pos, length=first.length + start - neighbor.pos)
+            start = neighbor.pos
     if last.slice == ZEROS and last.pos + last.length == end:
         index = _first_ending_after(value, count, end)
-        near = _at(value, index) if index < count else last
-        if near.slice == ZEROS and near.pos <= end < near.pos + near.length:
-            more = near.pos + near.length - end
-            grown[-1] = grown[-1]._replace(length=grown[-1].length + more)
-            end += more
-    return start, end, grown
+        neighbor = _extent_at(value, index) if index < count else last
+        if neighbor.slice == ZEROS and neighbor.pos <= end < neighbor.pos + neighbor.length:
+            extra = neighbor.pos + neighbor.length - end
+            extended[-1] = extended[-1]._replace(length=extended[-1].length + extra)
+            end += extra
+    return start, end, extended
 
 
 def unheld(value: bytes, slices: Iterable[Held]) -> list[Held]:
-    """Those of `slices` that have no extent in the chunk, each once, in their order."""
-    asked = list(dict.fromkeys(slices))
-    if len(asked) > _FEW:
-        there = numbers(value)
-        return [one for one in asked if one.slice not in there]
-    return [one for one in asked if not holds(value, one.slice)]
+    """Return the distinct slices in `slices` that have no extent in the chunk, in their original order."""
+    candidates = list(dict.fromkeys(slices))
+    if len(candidates) > _FEW:
+        in_chunk = numbers(value)
+        return [ref for ref in candidates if ref.slice not in in_chunk]
+    return [ref for ref in candidates if not holds(value, ref.slice)]
 
 
 def holds(value: bytes, slice_id: int) -> bool:
     """Whether the chunk has an extent of the slice."""
-    wanted = _ID.pack(slice_id)
-    at = value.find(wanted)
-    while at >= 0:
-        if (at - 1) % RECORD_BYTES == _ID_AT:
+    needle = _ID.pack(slice_id)
+    offset = value.find(needle)
+    while offset >= 0:
+        if (offset - 1) % RECORD_BYTES == _ID_AT:
             return True
-        at = value.find(wanted, at + 1)
+        offset = value.find(needle, offset + 1)
     return False

@@ -1,4 +1,4 @@
-"""Tells a session's own late writes from the writes of other sessions (invariant L4).
+"""Distinguishes a session's own late writes from the writes of other sessions (invariant L4).
 
 A change is *late* if the lease or the session under which the mount accepted it may have ended. It is either journaled, and
 then has `at_ns`, or it commits data that was buffered before the session expired.
@@ -30,7 +30,7 @@ from keelfs.core.context import Context
 from keelfs.core.entry import CommitSlices, Item, Result, steps_of
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: As `Item.seen`: the commit conflicts with any contents.
+#: A special value of `Item.seen`, which makes the commit conflict with any contents.
 NOTHING_SEEN: Final = 1
 REWRITTEN: Final = "another mount has written the file"
 #: The pages hold four times as many files as a journal has changes. They are small, because each late write rewrites one.
@@ -50,35 +50,41 @@ def is_rewritten(txn: ReadTxn, session: int, ino: int, seen: int, *, is_journale
 
 def apply(txn: WriteTxn, ctx: Context, item: Item, run: Callable[[], Result]) -> Result:
     """Apply a late change with `run`, and record the files that it writes and that no other session has written."""
-    op, is_journaled = item.op, bool(item.at_ns)
-    named = [ino for step in steps_of(op) if (ino := getattr(step, "ino", 0))]  # a run has no `seen`: it writes only new files
-    untouched = [ino for ino in named if not is_rewritten(txn, item.session, ino, item.seen, is_journaled=is_journaled)]
+    op = item.op
+    is_journaled = bool(item.at_ns)
+    inos = [ino for step in steps_of(op) if (ino := getattr(step, "ino", 0))]  # a run has no `seen`: it writes only new files
+    untouched = [ino for ino in inos if not is_rewritten(txn, item.session, ino, item.seen, is_journaled=is_journaled)]
     if type(op) is CommitSlices and not is_journaled:
+        # An append overwrites nothing, so it may follow another session's write. Any other commit could destroy that write.
         may_merge = op.append and item.seen != NOTHING_SEEN
         if not (untouched or may_merge):
             return Result(errno.EIO, REWRITTEN)
     result = run()
+    # Without this record, the session's next late change would mistake this write for another session's.
     for ino in () if result.errno else untouched:
         if _data_version(txn, ctx.volume, ino) == ctx.version:
             _record(txn, item.session, ino, ctx.version)
     return result
 
 
-def record_resent(txn: WriteTxn, item: Item, first: Result) -> None:
+def record_resent(txn: WriteTxn, item: Item, original: Result) -> None:
     """Record a commit that was applied in time, but is sent again after its session has expired. Another session's write may
     share its version. That does not break L4, because such a write came before the expiry."""
-    if type(item.op) is CommitSlices and not (item.at_ns or item.op.append) and first.inode is not None:
-        _record(txn, item.session, first.inode.ino, first.inode.data_version)
+    if type(item.op) is CommitSlices and not (item.at_ns or item.op.append) and original.inode is not None:
+        _record(txn, item.session, original.inode.ino, original.inode.data_version)
 
 
 def _data_version(txn: ReadTxn, volume: int, ino: int) -> int:
-    """The version of a file's contents; 0 if the volume has no such file. A mirror may lack the other volumes."""
+    """Return the version of a file's contents, or 0 if the volume has no such file.
+
+    Files of other volumes must not affect the result, because a mirror may lack those volumes.
+    """
     inode = None if (value := txn.get(keys.inode(ino))) is None else codec.decode_inode(ino, value)
     return inode.data_version if inode is not None and inode.is_reg and inode.volume == volume else 0
 
 
 def _page(txn: ReadTxn, session: int, ino: int) -> dict[int, int]:
-    """The versions in the file's page, by inode, oldest first."""
+    """Return the page for `ino`, which maps inodes to the versions of their last late writes, oldest first."""
     return dict(codec.decode_ranges(txn.get(keys.late_writes(session, ino % PAGES)) or codec.MARK))
 
 

@@ -36,8 +36,11 @@ LAST_CHUNK: Final = FILE_SIZE_MAX // CHUNK_BYTES - 1
 
 
 class ChunkChange(NamedTuple):
-    """The new contents of chunks `first` to `last`. `gained` and `freed` are the slices that it now holds in addition,
-    and those that it no longer holds."""
+    """The new contents of chunks `first` to `last`.
+
+    `gained` lists the slices that the record newly refers to, and `freed` the slices that it no longer refers to. `allocated`
+    is the change in the file's allocated bytes.
+    """
 
     first: int
     last: int
@@ -65,6 +68,7 @@ class FileExtent(NamedTuple):
 
 
 def write(txn: WriteTxn, ctx: Context, inode: Inode, changes: Sequence[ChunkChange]) -> None:
+    """Apply planned changes to a file's chunks, and update the reference counts of their slices."""
     for change in changes:
         share(txn, change.gained)
     for change in changes:
@@ -73,71 +77,75 @@ def write(txn: WriteTxn, ctx: Context, inode: Inode, changes: Sequence[ChunkChan
 
 
 def reach(txn: ReadTxn, inode: Inode, offset: int, length: int) -> int:
-    """How many bytes of a range one operation may copy or replace: at least one. A chunk with many extents is the first of its
-    operation, so that a client knows which chunk has reached its limits."""
-    end, left = offset + length, STEP_EXTENTS
+    """Return how many bytes of a range one operation may copy or replace. This is at least one.
+
+    A chunk with many extents always starts a new operation, so that a client knows which chunk has reached its limits.
+    """
+    end = offset + length
+    budget = STEP_EXTENTS
     runs = chunk_runs(txn, inode, offset // CHUNK_BYTES, (end - 1) // CHUNK_BYTES) if inode.allocated else ()
-    for count, one in enumerate(runs, 1):
-        if extents.check(one.value) > STEP_EXTENTS and one.first * CHUNK_BYTES > offset:
-            return one.first * CHUNK_BYTES - offset
-        found = extents.indexes(one.value, *_clip(one.first, offset, end))
-        if len(found) > left:
-            return one.first * CHUNK_BYTES + extents.position(one.value, found[left]) - offset
+    for count, run in enumerate(runs, 1):
+        if extents.check(run.value) > STEP_EXTENTS and run.first * CHUNK_BYTES > offset:
+            return run.first * CHUNK_BYTES - offset
+        indexes = extents.indexes(run.value, *_clip(run.first, offset, end))
+        if len(indexes) > budget:
+            return run.first * CHUNK_BYTES + extents.position(run.value, indexes[budget]) - offset
         if count == STEP_RECORDS:
-            return min(length, (one.last + 1) * CHUNK_BYTES - offset)
-        left -= len(found)
+            return min(length, (run.last + 1) * CHUNK_BYTES - offset)
+        budget -= len(indexes)
     return length
 
 
 def shrink_to(txn: ReadTxn, inode: Inode, size: int) -> int:
-    """The size to which one operation may truncate a file whose final size is to be `size`. It never splits a chunk's work."""
+    """Return the size to which one operation may truncate a file on its way to `size`. A chunk is never split across steps."""
     first, last = size // CHUNK_BYTES, (inode.size - 1) // CHUNK_BYTES
-    if last <= first or not _has_many(txn, inode, first, last):
+    if last <= first or not _exceeds_step(txn, inode, first, last):
         return size
     count = STEP_RECORDS
-    while count > 1 and _has_many(txn, inode, last + 1 - count, last):
+    while count > 1 and _exceeds_step(txn, inode, last + 1 - count, last):
         count //= 2
-    while not _has_many(txn, inode, last + 1 - 2 * count, last):  # this ends, because from `first` on there are many
+    # This loop terminates, because the chunks from `first` on exceed one step.
+    while not _exceeds_step(txn, inode, last + 1 - 2 * count, last):
         count *= 2
     return (last + 1 - count) * CHUNK_BYTES
 
 
 def many_beyond_end(txn: ReadTxn, inode: Inode) -> list[ChunkRun]:
-    """If a file has more runs beyond its end than one operation may remove, the first ones that it may. Otherwise empty."""
-    taken: list[ChunkRun] = []
+    """Return the first batch of runs beyond a file's end if they are too many for one operation, and [] otherwise."""
+    batch: list[ChunkRun] = []
     total = 0
-    for one in chunk_runs(txn, inode, max(inode.size - 1, 0) // CHUNK_BYTES + 1, LAST_CHUNK):
-        if len(taken) >= STEP_RECORDS or total >= STEP_EXTENTS:
-            return taken
-        taken.append(one)
-        total += extents.check(one.value)
+    for run in chunk_runs(txn, inode, max(inode.size - 1, 0) // CHUNK_BYTES + 1, LAST_CHUNK):
+        if len(batch) >= STEP_RECORDS or total >= STEP_EXTENTS:
+            return batch
+        batch.append(run)
+        total += extents.check(run.value)
     return []
 
 
-def _has_many(txn: ReadTxn, inode: Inode, first: int, last: int) -> bool:
-    totals = accumulate(extents.check(one.value) for one in chunk_runs(txn, inode, max(first, 0), last))
+def _exceeds_step(txn: ReadTxn, inode: Inode, first: int, last: int) -> bool:
+    totals = accumulate(extents.check(run.value) for run in chunk_runs(txn, inode, max(first, 0), last))
     return any(count > STEP_RECORDS or total > STEP_EXTENTS for count, total in enumerate(totals, 1))
 
 
 def allocate(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkChange]:
     """Fill the holes in the range with zeros."""
-    return [_change(one, extents.fill(one.value, one.start, one.end)) for one in _chunk_ranges(txn, inode, offset, length)]
+    return [_change(span, extents.fill(span.value, span.start, span.end)) for span in _chunk_ranges(txn, inode, offset, length)]
 
 
 def zero(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkChange]:
     """Replace the whole range by zeros."""
     return [
-        _change(one, extents.splice(one.value, extents.zeros(one.start, one.end - one.start)))
-        for one in _chunk_ranges(txn, inode, offset, length)
+        _change(span, extents.splice(span.value, extents.zeros(span.start, span.end - span.start)))
+        for span in _chunk_ranges(txn, inode, offset, length)
     ]
 
 
 def punch(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkChange]:
     """Make the whole range a hole."""
     return [
-        _change(one, extents.replace(one.value, one.start, one.end, ()))
-        for one in _chunk_ranges(txn, inode, offset, length)
-        if one.value != EMPTY
+        _change(span, extents.replace(span.value, span.start, span.end, ()))
+        for span in _chunk_ranges(txn, inode, offset, length)
+        if span.value != EMPTY
     ]
 
 
@@ -152,95 +160,97 @@ def insert(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkCh
 
 
 def read(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[FileExtent]:
-    """The extents of a range, in order."""
+    """Return the extents of a range, in order."""
     return [
-        FileExtent(one.last * CHUNK_BYTES + extent.pos, extent)
-        for one in _by_chunk(txn, inode, offset, length)
-        for extent in extents.within(one.value, one.start, one.end)
+        FileExtent(span.last * CHUNK_BYTES + extent.pos, extent)
+        for span in _by_chunk(txn, inode, offset, length)
+        for extent in extents.within(span.value, span.start, span.end)
     ]
 
 
 def replace(txn: ReadTxn, inode: Inode, offset: int, length: int, new: Sequence[FileExtent]) -> list[ChunkChange]:
     """Replace the contents of the range by `new`, with holes between. `new` is in order, and its slices already have an
     owner."""
-    rows: dict[int, list[Extent]] = {}
+    by_chunk: dict[int, list[Extent]] = {}
     for extent in new:
-        _append(rows, *extent)
+        _append(by_chunk, *extent)
     changes = []
-    for one in _by_chunk(txn, inode, offset, length):
-        row = rows.get(one.last, [])
-        if row or one.value != EMPTY:
-            change = _change(one, extents.replace(one.value, one.start, one.end, row), extents.distinct(row))
+    for span in _by_chunk(txn, inode, offset, length):
+        chunk_extents = by_chunk.get(span.last, [])
+        if chunk_extents or span.value != EMPTY:
+            change = _change(
+                span, extents.replace(span.value, span.start, span.end, chunk_extents), extents.distinct(chunk_extents)
+            )
             changes.append(_require_inline_capacity(change, errno.EOPNOTSUPP))
     return changes
 
 
-def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, by: int) -> list[ChunkChange]:
-    """Keep the data before `keep`, move the data from `start` on by `by`, and remove what is between."""
+def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, distance: int) -> list[ChunkChange]:
+    """Keep the data before `keep`, shift the data from `start` on by `distance`, and remove the data in between."""
     records = _records(txn, inode, keep // CHUNK_BYTES)
-    rows: dict[int, list[Extent]] = {index: [] for index in records}
+    by_chunk: dict[int, list[Extent]] = {index: [] for index in records}
     for index, value in records.items():
         base = index * CHUNK_BYTES
-        for one in extents.decode(value):
-            stays, moves = extents.clip(one, 0, keep - base), extents.clip(one, start - base, CHUNK_BYTES)
-            if stays.length > 0:
-                _append(rows, base + stays.pos, stays)
-            if moves.length > 0:
-                _append(rows, base + moves.pos + by, moves)
-    if len(rows) > SHIFTED_CHUNKS_MAX or max(rows, default=0) > LAST_CHUNK:
+        for extent in extents.decode(value):
+            head, tail = extents.clip(extent, 0, keep - base), extents.clip(extent, start - base, CHUNK_BYTES)
+            if head.length > 0:
+                _append(by_chunk, base + head.pos, head)
+            if tail.length > 0:
+                _append(by_chunk, base + tail.pos + distance, tail)
+    if len(by_chunk) > SHIFTED_CHUNKS_MAX or max(by_chunk, default=0) > LAST_CHUNK:
         raise FsError(errno.EFBIG, f"more than {SHIFTED_CHUNKS_MAX} chunks would change, or the file would be too long")
     changes = []
-    for index, row in rows.items():
-        old, new = records.get(index, EMPTY), extents.encode(row)
+    for index, chunk_extents in by_chunk.items():
+        old, new = records.get(index, EMPTY), extents.encode(chunk_extents)
         if old != new:
             freed = extents.unheld(new, extents.slices(old))
-            change = _change(ChunkSpan(index, index, old, 0, 0), Spliced(new, freed), extents.distinct(row))
+            change = _change(ChunkSpan(index, index, old, 0, 0), Spliced(new, freed), extents.distinct(chunk_extents))
             changes.append(_require_inline_capacity(change, errno.EFBIG))
     return changes
 
 
-def _append(rows: dict[int, list[Extent]], offset: int, extent: Extent) -> None:
-    """Append an extent at byte `offset` of the file to the rows of the chunks that it touches."""
-    left = extent
-    while left.length:
+def _append(by_chunk: dict[int, list[Extent]], offset: int, extent: Extent) -> None:
+    """Append an extent at byte `offset` of the file to the extent lists of the chunks that it touches."""
+    rest = extent
+    while rest.length:
         index, pos = divmod(offset, CHUNK_BYTES)
-        take = min(left.length, CHUNK_BYTES - pos)
-        extents.append(rows.setdefault(index, []), Extent(pos, take, *left[2:]))
-        if take == left.length:
+        take = min(rest.length, CHUNK_BYTES - pos)
+        extents.append(by_chunk.setdefault(index, []), Extent(pos, take, *rest[2:]))
+        if take == rest.length:
             return
         offset += take
-        left = extents.clip(left, left.pos + take, left.pos + left.length)
+        rest = extents.clip(rest, rest.pos + take, rest.pos + rest.length)
 
 
 def _records(txn: ReadTxn, inode: Inode, first: int) -> dict[int, bytes]:
-    """The extents of each non-empty chunk from `first` on; EFBIG if there are too many."""
-    found: dict[int, bytes] = {}
+    """Return the encoded extents of each non-empty chunk from `first` on. Raises EFBIG if there are too many to shift."""
+    records: dict[int, bytes] = {}
     count = 0
-    for one in chunk_runs(txn, inode, first, LAST_CHUNK) if inode.allocated else ():
-        if len(found) + one.last - one.first >= SHIFTED_CHUNKS_MAX:
+    for run in chunk_runs(txn, inode, first, LAST_CHUNK) if inode.allocated else ():
+        if len(records) + run.last - run.first >= SHIFTED_CHUNKS_MAX:
             raise FsError(errno.EFBIG, f"more than {SHIFTED_CHUNKS_MAX} chunks would change")
-        count += extents.check(one.value) * (one.last - one.first + 1)
+        count += extents.check(run.value) * (run.last - run.first + 1)
         if count > SHIFTED_EXTENTS_MAX:
             raise FsError(errno.EFBIG, f"more than {SHIFTED_EXTENTS_MAX} extents would have to be moved; copy the file")
-        found.update(dict.fromkeys(range(one.first, one.last + 1), one.value))
-    return found
+        records.update(dict.fromkeys(range(run.first, run.last + 1), run.value))
+    return records
 
 
 def _chunk_ranges(txn: ReadTxn, inode: Inode, offset: int, length: int) -> Iterator[ChunkSpan]:
-    """Divide a range of a file by chunks, with holes."""
-    at, last = offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES
-    for one in chunk_runs(txn, inode, at, last) if inode.allocated else ():
-        if one.first > at:
-            yield from _within(ChunkRun(at, one.first - 1, EMPTY), offset, offset + length)
-        yield from _within(one, offset, offset + length)
-        at = one.last + 1
-    if at <= last:
-        yield from _within(ChunkRun(at, last, EMPTY), offset, offset + length)
+    """Split a range of a file into spans of chunks, including the holes."""
+    index, last = offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES
+    for run in chunk_runs(txn, inode, index, last) if inode.allocated else ():
+        if run.first > index:
+            yield from _within(ChunkRun(index, run.first - 1, EMPTY), offset, offset + length)
+        yield from _within(run, offset, offset + length)
+        index = run.last + 1
+    if index <= last:
+        yield from _within(ChunkRun(index, last, EMPTY), offset, offset + length)
 
 
-def _within(one: ChunkRun, offset: int, end: int) -> Iterator[ChunkSpan]:
-    """The range within a run of chunks. Chunks that are only partly in the range are separate."""
-    first, last, value = one
+def _within(run: ChunkRun, offset: int, end: int) -> Iterator[ChunkSpan]:
+    """Yield the spans of a run that lie in a range. A chunk that is only partly in the range gets its own span."""
+    first, last, value = run
     if first < last and first * CHUNK_BYTES < offset:
         yield ChunkSpan(first, first, value, *_clip(first, offset, end))
         first += 1
@@ -251,14 +261,14 @@ def _within(one: ChunkRun, offset: int, end: int) -> Iterator[ChunkSpan]:
 
 
 def _by_chunk(txn: ReadTxn, inode: Inode, offset: int, length: int) -> Iterator[ChunkSpan]:
-    """Like `_chunk_ranges`, with a single chunk in each."""
-    for one in _chunk_ranges(txn, inode, offset, length):
-        for index in range(one.first, one.last + 1):
-            yield one._replace(first=index, last=index)
+    """Like `_chunk_ranges`, but each span is a single chunk."""
+    for span in _chunk_ranges(txn, inode, offset, length):
+        for index in range(span.first, span.last + 1):
+            yield span._replace(first=index, last=index)
 
 
 def _clip(index: int, offset: int, end: int) -> tuple[int, int]:
-    """Start and end of a file's range in one of its chunks."""
+    """Return the start and end of a file's range relative to chunk `index`, clipped to that chunk."""
     base = index * CHUNK_BYTES
     return max(offset - base, 0), min(end - base, CHUNK_BYTES)
 
@@ -271,9 +281,9 @@ def _change(before: ChunkSpan, after: Spliced, slices: Sequence[Held] = ()) -> C
     return ChunkChange(before.first, before.last, after.value, extents.unheld(old, slices), after.freed, allocated)
 
 
-def _require_inline_capacity(change: ChunkChange, refusal: int) -> ChunkChange:
-    """The change, refused if the record would hold more inline data than fits in one answer."""
-    gained = any(one.inline for one in change.gained)
-    if gained and extents.inline_bytes(change.value) > INLINE_CHUNK_MAX:
-        raise FsError(refusal, f"chunk {change.last} would hold more than {INLINE_CHUNK_MAX} bytes in the metadata")
+def _require_inline_capacity(change: ChunkChange, code: int) -> ChunkChange:
+    """Return `change`, or raise the errno `code` if the record would hold more inline data than fits in one answer."""
+    gains_inline = any(ref.inline for ref in change.gained)
+    if gains_inline and extents.inline_bytes(change.value) > INLINE_CHUNK_MAX:
+        raise FsError(code, f"chunk {change.last} would hold more than {INLINE_CHUNK_MAX} bytes in the metadata")
     return change

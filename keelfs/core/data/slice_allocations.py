@@ -27,32 +27,34 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 Ranges = Sequence[tuple[int, int]]
 
 RANGES_MAX: Final = 256
-NUMBERS_MAX: Final = 1 << 21  # in all ranges of a session; this bounds its pages (slice_uses.py)
+NUMBERS_MAX: Final = 1 << 21  # the limit for all ranges of a session together, which bounds its pages (slice_uses.py)
 
 _last: Final = itemgetter(1)
 
 
 def of_session(txn: ReadTxn, session: int) -> Ranges:
-    """The first and last number of each range, ascending."""
+    """Return the first and last number of each range that is allocated to a session, in ascending order."""
     value = txn.get(keys.slice_allocation(session))
     return () if value is None else codec.decode_ranges(value)
 
 
 def prepare(txn: ReadTxn, session: int, uses: Iterable[SliceUse]) -> dict[bytes, bytes]:
-    """The pages that record these uses, for `write`. EINVAL unless each slice is allocated to the session, and is new or an
-    open pack."""
+    """Check these uses, and return the updated pages for `write`.
+
+    Raises EINVAL unless each slice is allocated to the session, and is either unused or an open pack.
+    """
     value = txn.get(keys.slice_allocation(session))
     if value is None:
         raise FsError(errno.EINVAL, f"session {session} has no slices")
-    first, last = codec.last_range(value)  # nearly always the right one, because numbers are used in order
+    first, last = codec.last_range(value)  # nearly always the right range, because numbers are used in order
     pages: dict[bytes, bytes] = {}
     for use in uses:
         number = use.slice
         if not first <= number <= last:
-            found = range_of(codec.decode_ranges(value), number)
-            if found is None:
+            allocation = range_of(codec.decode_ranges(value), number)
+            if allocation is None:
                 raise FsError(errno.EINVAL, f"slice {number} is not allocated to the session")
-            first, last = found
+            first, last = allocation
         if use.joins and txn.get(keys.pending_deletion(number)) is not None:
             raise FsError(errno.EINVAL, f"slice {number} cannot be joined: it was deleted")
         key = keys.slice_uses(slice_uses.page_of(number, first, last))
@@ -73,25 +75,25 @@ def write(txn: WriteTxn, pages: dict[bytes, bytes]) -> None:
 
 def has_page(ranges: Ranges, last: int) -> bool:
     """Whether a page of one of these ranges ends with this number."""
-    found = range_of(ranges, last)
-    return found is not None and slice_uses.page_of(last, *found) == last
+    allocation = range_of(ranges, last)
+    return allocation is not None and slice_uses.page_of(last, *allocation) == last
 
 
 def range_of(ranges: Ranges, number: int) -> tuple[int, int] | None:
-    at = bisect_left(ranges, number, key=_last)
-    return ranges[at] if at < len(ranges) and ranges[at][0] <= number else None
+    index = bisect_left(ranges, number, key=_last)
+    return ranges[index] if index < len(ranges) and ranges[index][0] <= number else None
 
 
 def add(txn: WriteTxn, session: int, first: int, last: int, returned: Collection[int]) -> None:
     """Allocate a new range. Remove the ranges that begin with one of `returned`, and old ones beyond the limits."""
-    kept, numbers = [(first, last)], last - first + 1
+    ranges, total = [(first, last)], last - first + 1
     for begin, end in reversed(of_session(txn, session)):
-        if begin in returned or len(kept) >= RANGES_MAX or numbers + end - begin >= NUMBERS_MAX:
+        if begin in returned or len(ranges) >= RANGES_MAX or total + end - begin >= NUMBERS_MAX:
             slice_uses.forget(txn, begin, end)
         else:
-            kept.append((begin, end))
-            numbers += end - begin + 1
-    txn.put(keys.slice_allocation(session), codec.encode_ranges(kept[::-1]))
+            ranges.append((begin, end))
+            total += end - begin + 1
+    txn.put(keys.slice_allocation(session), codec.encode_ranges(ranges[::-1]))
 
 
 def drop_session(txn: WriteTxn, session: int) -> None:

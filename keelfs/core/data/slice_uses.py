@@ -20,13 +20,13 @@ from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import WriteTxn
 
-PAGE: Final = 256  # numbers
+PAGE: Final = 256  # slice numbers per page
 _HEAD: Final = struct.Struct(f">BQ{PAGE // 8}s")  # version, session, bits
 _PACK: Final = struct.Struct(">QII")  # slice, size, end of the used bytes
 
 
 class SliceUse(NamedTuple):
-    """An operation puts bytes between `start` and `end` of a slice into a file. The defaults use up a new slice."""
+    """An operation's use of the bytes `start` to `end` of a slice. With the defaults, it consumes a new slice entirely."""
 
     slice: int
     size: int = 0
@@ -36,39 +36,39 @@ class SliceUse(NamedTuple):
 
 
 def page_of(number: int, first: int, last: int) -> int:
-    """The last number of the page that has `number`, in the allocated range from `first` to `last`."""
+    """Return the last number of the page that contains `number`, in the allocated range from `first` to `last`."""
     return min(first + ((number - first) | (PAGE - 1)), last)
 
 
 def session_of(page: bytes) -> int:
-    """The session that a page belongs to. Raises CorruptState if the value is not a page."""
+    """Return the session that a page belongs to. Raises CorruptState if the value is not a page."""
     if len(page) < _HEAD.size or (len(page) - _HEAD.size) % _PACK.size or page[0] != codec.VERSION:
         raise CorruptState(f"{len(page)} bytes are not a page of used slice numbers")
     return int.from_bytes(page[1:9], "big")
 
 
 def added(page: bytes | None, session: int, use: SliceUse) -> bytes:
-    """The page after one more use. EINVAL if the use is not allowed."""
+    """Return the page with one more use recorded. Raises EINVAL if the use is not allowed."""
     number, size, start, end, joins = use
     if page is None:
         page = _HEAD.pack(codec.VERSION, session, b"")
     elif session_of(page) != session:
         raise CorruptState(f"slice {number} is allocated to session {session}, but its page belongs to another one")
     if joins:
-        at = _find(page, number)
-        if at < 0 or (pack := _PACK.unpack_from(page, at))[1] != size or pack[2] > start:
+        offset = _find(page, number)
+        if offset < 0 or (pack := _PACK.unpack_from(page, offset))[1] != size or pack[2] > start:
             raise FsError(errno.EINVAL, f"slice {number} is not a pack of {size} bytes that is unused from byte {start} on")
-        page = page[:at] + page[at + _PACK.size :]
+        page = page[:offset] + page[offset + _PACK.size :]
     else:
-        at, bit = 9 + number % PAGE // 8, 1 << number % 8
-        if page[at] & bit:
+        offset, bit = 9 + number % PAGE // 8, 1 << number % 8
+        if page[offset] & bit:
             raise FsError(errno.EINVAL, f"slice {number} was committed before")
-        page = b"%b%c%b" % (page[:at], page[at] | bit, page[at + 1 :])
+        page = b"%b%c%b" % (page[:offset], page[offset] | bit, page[offset + 1 :])
     return page + _PACK.pack(number, size, end) if end < size else page
 
 
 def merged(uses: Iterable[SliceUse]) -> list[SliceUse]:
-    """The same effect with fewer uses: a valid join becomes part of the use of its pack just before it."""
+    """Coalesce uses without changing their effect: a valid join is merged into a directly preceding use of the same pack."""
     firsts: list[SliceUse] = []
     ends: list[int] = []
     for use in uses:
@@ -80,16 +80,16 @@ def merged(uses: Iterable[SliceUse]) -> list[SliceUse]:
     return [use if use.end == end else use._replace(end=end) for use, end in zip(firsts, ends, strict=True)]
 
 
-def close_packs(txn: WriteTxn, deleted: set[int]) -> None:
+def close_packs(txn: WriteTxn, slice_ids: set[int]) -> None:
     """Forbid further joins of these slices. They are leaving the delete queue, which has prevented joins until now."""
     key = page = b""
-    for number in sorted(deleted):
+    for number in sorted(slice_ids):
         if keys.slice_uses(number) > key:
             key, page = next(iter(txn.scan(keys.SLICE_USES, keys.slice_uses(number - 1))), (b"", b""))
             if not key:
                 return
-        if (at := _find(page, number)) >= 0:
-            page = page[:at] + page[at + _PACK.size :]
+        if (offset := _find(page, number)) >= 0:
+            page = page[:offset] + page[offset + _PACK.size :]
             txn.put(key, page)
 
 
@@ -102,9 +102,12 @@ def forget(txn: WriteTxn, first: int, last: int) -> None:
 
 
 def _find(page: bytes, number: int) -> int:
-    """Where an open pack is in the page, or -1. The page may belong to another volume, so damage must not make this fail."""
-    wanted = number.to_bytes(8, "big")
-    at = page.find(wanted, _HEAD.size)
-    while at >= 0 and (at - _HEAD.size) % _PACK.size:
-        at = page.find(wanted, at + 1)
-    return at
+    """Return the offset of an open pack in the page, or -1.
+
+    This must not fail on damage, because the page may belong to another volume.
+    """
+    needle = number.to_bytes(8, "big")
+    offset = page.find(needle, _HEAD.size)
+    while offset >= 0 and (offset - _HEAD.size) % _PACK.size:
+        offset = page.find(needle, offset + 1)
+    return offset

@@ -4,7 +4,7 @@ An owner is a chunk record that holds at least one extent of the slice. The firs
 further ones (keys.SLICE_REFS). An operation that changes several records calls `share` before `release`, so that a slice which
 moves from one record to another is not freed in between.
 
-Mounts work off the delete queue, or the leader if they have no keys of the store. FinishDeletes removes the entries.
+Mounts process the delete queue, or the leader if they have no store credentials. FinishDeletes removes the entries.
 
 Chunk records are read and written only here: a record may stand for a run of chunks (extents.py), which the callers do not see.
 """
@@ -28,18 +28,20 @@ _RUN_BYTES_MIN: Final = 2 * CHUNK_BYTES
 
 
 class ChunkRun(NamedTuple):
-    """Consecutive chunks, `first` to `last`, that all have the extents in `value`. Several of them are either all zeros or all
-    holes."""
+    """Consecutive chunks, `first` to `last`, that all have the extents in `value`.
+
+    A run of more than one chunk is either all zeros or a hole.
+    """
 
     first: int
     last: int
     value: bytes
 
 
-def share(txn: WriteTxn, gained: Iterable[Held]) -> None:
+def share(txn: WriteTxn, slice_refs: Iterable[Held]) -> None:
     """Add a record as an owner of these slices, which already have one."""
-    for one in gained:
-        add_owners(txn, one.slice, 1)
+    for ref in slice_refs:
+        add_owners(txn, ref.slice, 1)
 
 
 def add_owners(txn: WriteTxn, slice_id: int, count: int) -> None:
@@ -47,61 +49,64 @@ def add_owners(txn: WriteTxn, slice_id: int, count: int) -> None:
     txn.put(keys.slice_refs(slice_id), codec.encode_counter(further_owners(txn, slice_id) + count))
 
 
-def regain(txn: WriteTxn, gained: Iterable[Held], inline: Mapping[int, bytes]) -> None:
-    """Add a record as an owner of these slices, which had an owner some time ago. Slices that were freed since are restored:
-    from the delete queue and without digests, or with their data from `inline`."""
-    for one in gained:
-        if not is_freed(txn, one):
-            share(txn, (one,))
-        elif one.inline:
-            txn.put(keys.inline(one.slice), inline[one.slice])
+def regain(txn: WriteTxn, slice_refs: Iterable[Held], inline: Mapping[int, bytes]) -> None:
+    """Add a record as an owner of slices that may have lost their last owner in the meantime.
+
+    A freed slice is restored: it is taken off the delete queue, without its digests, or if it is inline, its data is rewritten
+    from `inline`.
+    """
+    for ref in slice_refs:
+        if not is_freed(txn, ref):
+            share(txn, (ref,))
+        elif ref.inline:
+            txn.put(keys.inline(ref.slice), inline[ref.slice])
         else:
-            txn.delete(keys.pending_deletion(one.slice))
+            txn.delete(keys.pending_deletion(ref.slice))
 
 
-def is_freed(txn: ReadTxn, one: Held) -> bool:
-    """Whether a slice has lost its last owner. This cannot tell once the slice has left the delete queue."""
-    return txn.get(keys.inline(one.slice)) is None if one.inline else txn.get(keys.pending_deletion(one.slice)) is not None
+def is_freed(txn: ReadTxn, ref: Held) -> bool:
+    """Whether a slice has lost its last owner. The answer is valid only until the slice leaves the delete queue."""
+    return txn.get(keys.inline(ref.slice)) is None if ref.inline else txn.get(keys.pending_deletion(ref.slice)) is not None
 
 
 def further_owners(txn: ReadTxn, slice_id: int) -> int:
-    """The number of owners besides the first."""
+    """Return the number of a slice's owners besides the first."""
     value = txn.get(keys.slice_refs(slice_id))
     return 0 if value is None else codec.decode_counter(value)
 
 
-def release(txn: WriteTxn, ctx: Context, volume: int, freed: Iterable[Held]) -> int:
+def release(txn: WriteTxn, ctx: Context, volume: int, slice_refs: Iterable[Held]) -> int:
     """Remove a record as an owner of these slices, and free those without another owner. Returns how many went to the delete
     queue."""
     queued = 0
-    for one in freed:
-        others = further_owners(txn, one.slice)
+    for ref in slice_refs:
+        others = further_owners(txn, ref.slice)
         if others > 1:
-            txn.put(keys.slice_refs(one.slice), codec.encode_counter(others - 1))
+            txn.put(keys.slice_refs(ref.slice), codec.encode_counter(others - 1))
         elif others:
-            txn.delete(keys.slice_refs(one.slice))
-        elif one.inline:
-            txn.delete(keys.inline(one.slice))
+            txn.delete(keys.slice_refs(ref.slice))
+        elif ref.inline:
+            txn.delete(keys.inline(ref.slice))
         else:
-            txn.put(keys.pending_deletion(one.slice), codec.encode_pending_deletion(one.size, volume, ctx.entry_ns))
-            txn.delete(keys.digests(one.slice))
+            txn.put(keys.pending_deletion(ref.slice), codec.encode_pending_deletion(ref.size, volume, ctx.entry_ns))
+            txn.delete(keys.digests(ref.slice))
             queued += 1
     return queued
 
 
 def chunk_at(txn: ReadTxn, inode: Inode, index: int) -> bytes:
-    """The extents of one chunk."""
+    """Return the encoded extents of one chunk."""
     value = txn.get(keys.chunk(inode.ino, index))
     if inode.allocated >= _RUN_BYTES_MIN and (value is None or extents.run_before(value)):
-        return next((one.value for one in _scan(txn, inode.ino, index, index)), extents.EMPTY)
+        return next((run.value for run in _scan(txn, inode.ino, index, index)), extents.EMPTY)
     return extents.EMPTY if value is None else value
 
 
 def chunk_runs(txn: ReadTxn, inode: Inode, first: int, last: int) -> Iterator[ChunkRun]:
-    """The contents of chunks `first` to `last` of a file, in order, without holes."""
+    """Yield the runs within chunks `first` to `last` of a file, in order, skipping holes."""
     if last - first < _FEW and inode.allocated < _RUN_BYTES_MIN:
-        found = [(index, txn.get(keys.chunk(inode.ino, index))) for index in range(first, last + 1)]
-        return iter([ChunkRun(index, index, value) for index, value in found if value is not None])
+        records = [(index, txn.get(keys.chunk(inode.ino, index))) for index in range(first, last + 1)]
+        return iter([ChunkRun(index, index, value) for index, value in records if value is not None])
     return _scan(txn, inode.ino, first, last)
 
 
@@ -121,7 +126,7 @@ def put_chunk(txn: WriteTxn, inode: Inode, index: int, value: bytes) -> None:
 
 
 def put_run(txn: WriteTxn, inode: Inode, new: ChunkRun) -> None:
-    """Store the extents of consecutive chunks that had equal ones until now. `inode` is as in put_chunk."""
+    """Store new extents for consecutive chunks whose old extents were identical. `inode` is the inode before the change."""
     first, last, value = new
     if inode.allocated >= _RUN_BYTES_MIN:
         _split_run(txn, inode.ino, first, last)

@@ -23,7 +23,7 @@ def has_any(settings_json: str) -> bool:
 
 
 def checked(settings: dict[str, Any]) -> dict[str, Any]:
-    """A volume's settings as they are stored: without an empty list. Raises FsError."""
+    """Validate `sources`, and return the settings in their stored form, which omits an empty list. Raises FsError."""
     urls = settings.get(SETTING, [])
     if not isinstance(urls, list) or not all(isinstance(url, str) and url.startswith(_SCHEMES) for url in urls):
         raise FsError(errno.EINVAL, "sources must be a list of s3://, gs:// or az:// URLs")

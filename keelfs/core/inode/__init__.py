@@ -1,1 +1,1 @@
-"""What one inode says: its flags, ACLs, extended attributes, permissions, cost and parents. Nothing here needs a Context."""
+"""The properties of one inode: flags, ACLs, extended attributes, permissions, cost and parents. None needs a Context."""

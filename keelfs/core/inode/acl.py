@@ -38,7 +38,7 @@ _NO_ID: Final = 0xFFFFFFFF
 _ALL: Final = 7
 _NAMED: Final = (USER, GROUP)
 _GROUPS: Final = (GROUP_OBJ, GROUP)
-#: Bit positions in the mode of the entries that every ACL has; then the same for an ACL with a mask.
+#: The position of each base entry's bits in the mode, for ACLs without and with a mask.
 _SHIFT: Final = {USER_OBJ: 6, GROUP_OBJ: 3, OTHER: 0}
 _SHIFT_MASKED: Final = {USER_OBJ: 6, MASK: 3, OTHER: 0}
 #: Tag -> the tags that may precede it; 0 is the start of the ACL. An ACL ends with OTHER.
@@ -72,82 +72,91 @@ class Inherited(NamedTuple):
 
 
 def decode(value: bytes) -> Acl:
-    """The entries, not yet checked by `require_valid`. EINVAL if the value is not an ACL, EOPNOTSUPP for another version, E2BIG
-    for too many entries."""
+    """Decode an ACL's entries. Their order and contents are checked separately, by `require_valid`.
+
+    Raises EINVAL if the value is not an ACL, EOPNOTSUPP for another version, and E2BIG for too many entries.
+    """
     if len(value) < _HEADER.size or (len(value) - _HEADER.size) % _ENTRY.size:
-        raise FsError(errno.EINVAL, f"{len(value)} bytes are no ACL")
+        raise FsError(errno.EINVAL, f"{len(value)} bytes are not a valid ACL")
     if _HEADER.unpack_from(value)[0] != _VERSION:
-        raise FsError(errno.EOPNOTSUPP, f"an ACL has version {_VERSION}")
+        raise FsError(errno.EOPNOTSUPP, f"an ACL must have version {_VERSION}")
     if len(value) > _HEADER.size + ENTRIES_MAX * _ENTRY.size:
         raise FsError(errno.E2BIG, f"an ACL has at most {ENTRIES_MAX} entries")
-    found = [AclEntry._make(one) for one in _ENTRY.iter_unpack(memoryview(value)[_HEADER.size :])]
+    entries = [AclEntry._make(fields) for fields in _ENTRY.iter_unpack(memoryview(value)[_HEADER.size :])]
     # Ids of unnamed entries are ignored, so that equal ACLs always have equal bytes.
-    return tuple([one if one.tag in _NAMED else one._replace(id=_NO_ID) for one in found])
+    return tuple([entry if entry.tag in _NAMED else entry._replace(id=_NO_ID) for entry in entries])
 
 
 def encode(acl: Acl) -> bytes:
-    return _HEADER.pack(_VERSION) + b"".join([_ENTRY.pack(*one) for one in acl])
+    return _HEADER.pack(_VERSION) + b"".join([_ENTRY.pack(*entry) for entry in acl])
 
 
 def require_valid(acl: Acl) -> None:
     """Raise EINVAL unless the entries are in order, each required one occurs once, and named entries come with a mask."""
-    before = 0
-    for one in acl:
-        if before not in _AFTER.get(one.tag, ()):
-            raise FsError(errno.EINVAL, f"an ACL's entry with tag {one.tag:#x} is out of place")
-        if one.perm & ~_ALL or (one.tag in _NAMED and one.id == _NO_ID):
-            raise FsError(errno.EINVAL, f"an ACL's entry has permissions {one.perm:#x} and id {one.id}")
-        before = one.tag
-    if before != OTHER:
-        raise FsError(errno.EINVAL, "an ACL ends with the entry for others")
-    tags = {one.tag for one in acl}
+    previous_tag = 0
+    for entry in acl:
+        if previous_tag not in _AFTER.get(entry.tag, ()):
+            raise FsError(errno.EINVAL, f"an ACL's entry with tag {entry.tag:#x} is out of place")
+        if entry.perm & ~_ALL or (entry.tag in _NAMED and entry.id == _NO_ID):
+            raise FsError(errno.EINVAL, f"an ACL's entry has permissions {entry.perm:#x} and id {entry.id}")
+        previous_tag = entry.tag
+    if previous_tag != OTHER:
+        raise FsError(errno.EINVAL, "an ACL must end with the entry for others")
+    tags = {entry.tag for entry in acl}
     if tags.intersection(_NAMED) and MASK not in tags:
-        raise FsError(errno.EINVAL, "an ACL with named entries has a mask")
+        raise FsError(errno.EINVAL, "an ACL with named entries must have a mask")
 
 
 def says_more(acl: Acl) -> bool:
     """Whether the ACL grants something that a mode cannot express."""
-    return any(one.tag not in _SHIFT for one in acl)
+    return any(entry.tag not in _SHIFT for entry in acl)
 
 
 def mode_bits(acl: Acl) -> int:
-    """The nine permission bits that correspond to an ACL. The group bits are the mask, if there is one."""
-    return sum(one.perm << shift for one, shift in _places(acl) if shift is not None)
+    """Return the nine permission bits that correspond to an ACL. The group bits are the mask, if there is one."""
+    return sum(entry.perm << shift for entry, shift in _with_shifts(acl) if shift is not None)
 
 
 def of_mode(mode: int) -> Acl:
-    """The ACL that is equivalent to a mode."""
+    """Return the ACL that is equivalent to a mode."""
     return tuple([AclEntry(tag, mode >> shift & _ALL) for tag, shift in _SHIFT.items()])
 
 
 def with_mode(acl: Acl, mode: int) -> Acl:
-    """The ACL after a chmod: the owner's and others' entries get their bits; the group bits go to the mask, if there is one."""
-    return tuple([one if shift is None else one._replace(perm=mode >> shift & _ALL) for one, shift in _places(acl)])
+    """Apply a chmod to an ACL. The group bits go to the mask if there is one, and otherwise to the owning group."""
+    return tuple([entry if shift is None else entry._replace(perm=mode >> shift & _ALL) for entry, shift in _with_shifts(acl)])
 
 
 def inherit(default: Acl, mode: int) -> Inherited:
-    """The mode and ACL of an inode created with `mode` in a directory with this default ACL. No umask is applied."""
+    """Return the mode and ACL of an inode created with `mode` in a directory with this default ACL. No umask is applied."""
     masked = tuple(
-        [one if shift is None else one._replace(perm=one.perm & mode >> shift & _ALL) for one, shift in _places(default)]
+        [
+            entry if shift is None else entry._replace(perm=entry.perm & mode >> shift & _ALL)
+            for entry, shift in _with_shifts(default)
+        ]
     )
     return Inherited(mode & ~0o777 | mode_bits(masked), masked if says_more(masked) else None)
 
 
-def _places(acl: Acl) -> list[tuple[AclEntry, int | None]]:
-    """The entries, each with its bit position in a mode. The group position belongs to the mask, if there is one."""
-    places = _SHIFT_MASKED if any(one.tag == MASK for one in acl) else _SHIFT
-    return [(one, places.get(one.tag)) for one in acl]
+def _with_shifts(acl: Acl) -> list[tuple[AclEntry, int | None]]:
+    """Pair each entry with the position of its bits in a mode, or None. A mask takes the position of the group."""
+    shifts = _SHIFT_MASKED if any(entry.tag == MASK for entry in acl) else _SHIFT
+    return [(entry, shifts.get(entry.tag)) for entry in acl]
 
 
 def permits(acl: Acl, want: int, uid: int, gid: int, member: Callable[[int], bool], barring: tuple[int, ...] = ()) -> bool:
-    """Whether a user who does not own the inode (whose group is `gid`) has all permissions in `want`: acl(5), CHECKING ACCESS
-    PERMISSIONS. `member` tells whether the user is in a group. `barring`: see Cred."""
-    mask = next((one.perm for one in acl if one.tag == MASK), _ALL)
-    for one in acl:
-        if one.tag == USER and one.id == uid:
-            return one.perm & mask & want == want
-    groups = [one.perm for one in acl if one.tag in _GROUPS and member(gid if one.tag == GROUP_OBJ else one.id)]
+    """Whether a user who does not own the inode has all permissions in `want`, by the access check of acl(5).
+
+    `gid` is the inode's group. `member` returns whether the user is in a given group. Cred describes `barring`.
+    """
+    mask = next((entry.perm for entry in acl if entry.tag == MASK), _ALL)
+    for entry in acl:
+        if entry.tag == USER and entry.id == uid:
+            return entry.perm & mask & want == want
+    groups = [entry.perm for entry in acl if entry.tag in _GROUPS and member(gid if entry.tag == GROUP_OBJ else entry.id)]
     if groups:
         return any(perm & mask & want == want for perm in groups)
-    limits = [one.perm & mask for one in acl if one.tag in _GROUPS and (gid if one.tag == GROUP_OBJ else one.id) in barring]
+    limits = [
+        entry.perm & mask for entry in acl if entry.tag in _GROUPS and (gid if entry.tag == GROUP_OBJ else entry.id) in barring
+    ]
     return all(perm & want == want for perm in (acl[-1].perm, *limits))

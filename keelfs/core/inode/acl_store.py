@@ -21,6 +21,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 
 def kept(txn: ReadTxn, number: int) -> KeptAcl:
+    """Return the stored record of an ACL. Raises CorruptState if it is missing."""
     value = txn.get(keys.acl(number))
     if value is None:
         raise CorruptState(f"ACL {number} is missing")
@@ -35,26 +36,26 @@ def load(txn: ReadTxn, number: int) -> Acl:
 
 
 def number_of(txn: ReadTxn, volume: int, value: bytes) -> int:
-    """The number of a stored value; if it is not stored, the number that it would get next."""
-    found = txn.get(keys.acl_number(digest(volume, value)))
-    if found is not None:
-        return codec.decode_counter(found)
+    """Return the number of a stored ACL, or the number that it would get if it were stored next."""
+    encoded_number = txn.get(keys.acl_number(digest(volume, value)))
+    if encoded_number is not None:
+        return codec.decode_counter(encoded_number)
     return numbers.next_free(txn, keys.NEXT_ACL)
 
 
 def use(txn: WriteTxn, volume: int, value: bytes) -> int:
     """Add a reference to a value, storing it if it is new. Returns its number."""
     number = number_of(txn, volume, value)
-    held = txn.get(keys.acl(number))
-    if held is None:
+    record = txn.get(keys.acl(number))
+    if record is None:
         txn.put(keys.NEXT_ACL, codec.encode_counter(number + 1))
         txn.put(keys.acl_number(digest(volume, value)), codec.encode_counter(number))
         txn.put(keys.acl(number), codec.encode_acl(volume, 1, value))
     else:
-        before = codec.decode_acl(held)
-        if (before.volume, before.value) != (volume, value):
-            raise CorruptState(f"ACL {number} is not the one with its digest")
-        txn.put(keys.acl(number), codec.encode_acl(volume, before.uses + 1, value))
+        existing = codec.decode_acl(record)
+        if (existing.volume, existing.value) != (volume, value):
+            raise CorruptState(f"ACL {number} does not match its digest")
+        txn.put(keys.acl(number), codec.encode_acl(volume, existing.uses + 1, value))
     return number
 
 
@@ -70,9 +71,9 @@ def disuse(txn: WriteTxn, number: int) -> None:
 
 def change_mode(txn: WriteTxn, number: int, mode: int) -> int:
     """Apply a chmod to an inode's access ACL. Returns the number of the ACL that replaces it."""
-    after = use(txn, kept(txn, number).volume, acl.encode(acl.with_mode(load(txn, number), mode)))
+    new_number = use(txn, kept(txn, number).volume, acl.encode(acl.with_mode(load(txn, number), mode)))
     disuse(txn, number)
-    return after
+    return new_number
 
 
 def disuse_all(txn: WriteTxn, inode: Inode) -> None:

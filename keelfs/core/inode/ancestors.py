@@ -1,7 +1,7 @@
-"""The directories that hold an inode, and walks from them up to their root that visit each directory once.
+"""Finds the directories that hold an inode, and walks from them up to the root, visiting each directory once.
 
-A file may have names in 65,000 directories, and each of these may be 2,000 levels deep. So one walk covers only a part of such
-a file's directories, and each caller needs an answer for the rest.
+A file may have names in 65,000 directories, and each of these may be 2,000 levels deep. So one walk may cover only some of a
+file's directories, and each caller must handle the rest.
 """
 
 from __future__ import annotations
@@ -19,16 +19,19 @@ from keelfs.core.txn import ReadTxn
 
 T = TypeVar("T")
 
-#: A walk takes no further start once it has counted this many starts and directories. Any two directories fit.
+#: The budget of a walk, counted in starting points plus visited directories. Once it is used up, the remaining starting points
+#: are skipped. It is always enough for two starting points.
 REACH: Final = DEPTH_MAX + 96
-#: Only a cycle has more. The trash and lost+found add a few levels to DEPTH_MAX.
+#: Bounds a loop over ancestors; only a cycle has more levels. The trash and lost+found add a few levels to DEPTH_MAX.
 LEVELS: Final = range(2 * DEPTH_MAX)
 UNLIMITED: Final = sys.maxsize
 
 
 def climb(starts: Iterable[int], parent_of: Callable[[int], int], reach: int = REACH) -> Iterator[tuple[int, list[int]]]:
-    """Each start within reach, with the directories from it upwards that no earlier start has led to. `parent_of` gives 0 for
-    a root. Raises CorruptState for a cycle."""
+    """Yield each starting directory with the chain of directories from it upward that have not been visited yet.
+
+    Stops when the budget `reach` is used up. `parent_of` must return 0 for a root. Raises CorruptState for a cycle.
+    """
     seen = {0}
     for count, start in enumerate(starts):
         if count + len(seen) > reach:
@@ -44,29 +47,31 @@ def climb(starts: Iterable[int], parent_of: Callable[[int], int], reach: int = R
 
 
 def sums(amounts: dict[int, T], add: Callable[[T, T], T], parent_of: Callable[[int], int], reach: int = REACH) -> dict[int, T]:
-    """The sum of the amounts at and below each directory that `climb` visits from those in `amounts`."""
-    pending, found = dict(amounts), {}
-    # A chain ends below a directory of an earlier one, so the reverse order visits each directory after all below it.
+    """Propagate `amounts` up the tree: for each directory that `climb` visits, return the sum at and below it."""
+    pending, totals = dict(amounts), {}
+    # A chain ends just below a directory of an earlier chain, so the reverse order visits children before their parents.
     for start, chain in reversed([*climb(amounts, parent_of, reach)]):
         if chain:
-            total = found[start] = pending.pop(start)
+            total = totals[start] = pending.pop(start)
             for number in chain[1:]:
-                total = found[number] = add(total, pending.pop(number)) if number in pending else total
+                total = totals[number] = add(total, pending.pop(number)) if number in pending else total
             top = parent_of(chain[-1])
             pending[top] = add(pending[top], total) if top in pending else total
-    return found
+    return totals
 
 
 def parents_of(txn: ReadTxn, inode: Inode, after: int = 0) -> Iterable[int]:
-    """The directories that hold a name of the inode, each once, in order. Of a file with several names: those behind `after`,
-    read as they are asked for, and no more than a walk can reach."""
+    """Return the distinct directories that hold a name of the inode, in ascending order.
+
+    For a hard-linked file, the result is lazy, and has at most REACH directories with numbers greater than `after`.
+    """
     if inode.parent:
         return (inode.parent,)
     return (parent for parent, _ in islice(links_of(txn, inode.ino, after), REACH)) if has_links(inode) else ()
 
 
 def links_of(txn: ReadTxn, ino: int, after: int = 0) -> Iterator[tuple[int, ChargedNames]]:
-    """All directories behind `after` that hold names of a file with several names, in order."""
+    """Yield (directory, names) for each directory of a hard-linked file whose number is greater than `after`, in order."""
     for key, value in txn.scan(keys.links(ino), keys.link(ino, after)):
         yield keys.number_at(key, 9), codec.decode_names(value)
 

@@ -26,16 +26,16 @@ TRASH: Final = 1 << 31
 TRASHED: Final = 1 << 30
 #: A directory at which clients show another volume (junctions.py). Not a kernel flag.
 JUNCTION: Final = 1 << 29
-#: Not charged to the owner and the group.
+#: Inodes with these flags are not charged to their owner and group.
 UNOWNED: Final = TRASH | TRASHED
-#: Changed by root only (CAP_LINUX_IMMUTABLE).
+#: Only root may change these flags (CAP_LINUX_IMMUTABLE).
 PRIVILEGED: Final = IMMUTABLE | APPEND
 _TYPE: Final = 0o170000
 _HAVE_CONTENTS: Final = (0o100000, 0o040000)
 
 
 def inherited(flags: int, mode: int) -> int:
-    """The flags that a new inode of this mode inherits from its directory."""
+    """Return the flags that a new inode of this mode inherits from its directory."""
     return flags & (NODUMP | NOATIME | SYNC if mode & _TYPE in _HAVE_CONTENTS else NODUMP | NOATIME)
 
 
@@ -49,8 +49,14 @@ def require_unprotected(inode: Inode) -> None:
     """Raise EPERM if the inode is immutable or append-only. Protects against truncation and changes of mode, owner, times,
     extended attributes and names."""
     if inode.flags & (PRIVILEGED | TRASH):
-        why = "immutable" if inode.flags & IMMUTABLE else "append-only" if inode.flags & APPEND else "the trash's own"
-        raise FsError(errno.EPERM, f"inode {inode.ino} is {why}")
+        reason = (
+            "immutable"
+            if inode.flags & IMMUTABLE
+            else "append-only"
+            if inode.flags & APPEND
+            else "an internal directory of the trash"
+        )
+        raise FsError(errno.EPERM, f"inode {inode.ino} is {reason}")
 
 
 def require_no_junction(inode: Inode) -> None:
@@ -60,7 +66,7 @@ def require_no_junction(inode: Inode) -> None:
 
 
 def require_open(directory: Inode) -> None:
-    """Raise EPERM if the directory accepts no new names: it is immutable, or one of the trash's own."""
+    """Raise EPERM if the directory accepts no new names: it is immutable, or internal to the trash."""
     require_mutable(directory)
     if directory.flags & TRASH:
-        raise FsError(errno.EPERM, f"directory {directory.ino} is the trash's own")
+        raise FsError(errno.EPERM, f"directory {directory.ino} is an internal directory of the trash")

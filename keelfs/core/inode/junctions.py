@@ -3,7 +3,7 @@
 Rules
  - A junction has the flags JUNCTION and IMMUTABLE. So nothing changes it, not even a client that is too old to know junctions.
  - Its attribute TARGET names the volume. No request can set that attribute, and none lists it. Dumps carry it like any other.
- - The name is all that is known of the other volume: it may be in another Raft group, be missing, or be created anew.
+ - The name is all that is known of the other volume: it may be in another Raft group, be missing, or be recreated.
  - keys.JUNCTION lists the junctions of a volume by their targets. So a volume has at most one junction to another.
  - In a snapshot or a clone, a junction is an empty directory.
 """
@@ -22,28 +22,33 @@ from keelfs.core.naming import require_volume_name
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 FLAGS: Final = JUNCTION | IMMUTABLE
-#: In the namespace `system`, because the kernel checks no permission for reading those.
+#: This attribute is in the namespace `system`, because the kernel checks no permission for reading attributes there.
 TARGET: Final = b"system.keel.junction"
-#: A mount answers this one in an attached volume, with the real inode number of that volume's root.
+#: A virtual attribute that mounts provide inside an attached volume: the real inode number of that volume's root.
 ROOT: Final = b"system.keel.root"
-#: A mount answers this one with an inode's number at the servers. st_ino differs at a junction, and in a mounted snapshot.
+#: A virtual attribute that mounts provide: an inode's number at the servers. It differs from st_ino at a junction, and in a
+#: mounted snapshot.
 INODE: Final = b"system.keel.inode"
 #: Every inode of a volume with junctions has this attribute.
 ANY: Final = b"system.keel.has_junctions"
 
 
 class AtJunction(FsError):
-    """A path from a volume's root leads to or through a junction. `told`: for programs (client/volume_url.py, Junction)."""
+    """A path from a volume's root ends at a junction, or crosses one.
+
+    `told` describes the junction in machine-readable form (Junction in client/volume_url.py).
+    """
 
     def __init__(self, txn: ReadTxn, junction: Inode, path: bytes) -> None:
         volume = codec.decode_volume(junction.volume, txn.get(keys.volume(junction.volume)) or b"").name
-        name, shown = target(txn, junction.ino), path.decode("utf-8", "backslashreplace")
-        super().__init__(errno.EXDEV, f"{shown!r} in volume {volume!r} is a junction; use a URL of volume {name!r}")
+        name = target(txn, junction.ino)
+        path_text = path.decode("utf-8", "backslashreplace")
+        super().__init__(errno.EXDEV, f"{path_text!r} in volume {volume!r} is a junction; use a URL of volume {name!r}")
         self.told = f"{volume}/{name}/{path.hex()}"
 
 
 def target(txn: ReadTxn, ino: int) -> str:
-    """The name of the volume at a junction."""
+    """Return the name of the volume that is attached at a junction. Raises CorruptState."""
     name = decode_target(txn.get(keys.xattr(ino, TARGET)) or b"")
     if not name:
         raise CorruptState(f"junction {ino} names no volume")
@@ -51,7 +56,7 @@ def target(txn: ReadTxn, ino: int) -> str:
 
 
 def decode_target(value: bytes) -> str:
-    """The volume name in a junction's value; empty if it is not a valid name."""
+    """Decode the volume name in a junction's attribute. Returns "" if it is not a valid name."""
     try:
         require_volume_name(value.decode("latin-1"))
     except FsError:
@@ -60,13 +65,13 @@ def decode_target(value: bytes) -> str:
 
 
 def of_volume(txn: ReadTxn, volume: int, after: str = "") -> Iterator[tuple[str, int]]:
-    """The targets after this one, in order, each with its junction."""
+    """Yield (target volume, inode) for a volume's junctions, ordered by target and starting after the target `after`."""
     for key, value in txn.scan(keys.junctions(volume), keys.junction(volume, after)):
         yield key[5:].decode("latin-1"), codec.decode_counter(value)
 
 
 def require_unlisted(txn: ReadTxn, volume: int, name: str) -> None:
-    """Raise EINVAL for an invalid name, EEXIST if the volume has a junction to that one."""
+    """Raise EINVAL if `name` is not a valid volume name, and EEXIST if `volume` already has a junction to it."""
     require_volume_name(name)
     if txn.get(keys.junction(volume, name)) is not None:
         raise FsError(errno.EEXIST, f"volume {name!r} is attached elsewhere in this volume; detach it there first")
@@ -79,6 +84,6 @@ def enlist(txn: WriteTxn, volume: int, ino: int, name: str) -> None:
 
 
 def unlist(txn: WriteTxn, inode: Inode) -> None:
-    """Delete them."""
+    """Delete the keys of a junction. The caller changes its inode."""
     txn.delete(keys.junction(inode.volume, target(txn, inode.ino)))
     txn.delete(keys.xattr(inode.ino, TARGET))

@@ -49,8 +49,8 @@ def allowed(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> bool:
         return (mode >> 6) & mask == mask
     # As in Linux: if the mask is empty, the ACL is ignored, and users that it names count as others.
     if inode.acl and mode & _GROUP_BITS and usage.ledger(txn, inode.volume).settings.acl:
-        found = acl_store.load(txn, inode.acl)
-        return acl.permits(found, mask, cred.uid, inode.gid, lambda gid: in_group(cred, gid), cred.barring)
+        entries = acl_store.load(txn, inode.acl)
+        return acl.permits(entries, mask, cred.uid, inode.gid, lambda gid: in_group(cred, gid), cred.barring)
     if in_group(cred, inode.gid):
         return (mode >> 3) & mask == mask
     if inode.gid in cred.barring:
@@ -83,15 +83,18 @@ def require_owner(inode: Inode, cred: Cred) -> None:
         raise FsError(errno.EPERM, f"inode {inode.ino} belongs to uid {inode.uid}, not {cred.uid}")
 
 
-def require_root(cred: Cred, what: str) -> None:
+def require_root(cred: Cred, action: str) -> None:
     if not cred.skip_checks and cred.uid != 0:
-        raise FsError(errno.EPERM, f"{what} needs root")
+        raise FsError(errno.EPERM, f"{action} needs root")
 
 
 def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred, *, may_write: bool = False) -> None:
-    """Check that the caller may remove a name from a directory. This needs write permission, unless that is known
-    (`may_write`); in a sticky directory also ownership of the directory or the inode. Nobody may remove names from an
-    append-only directory, or names of immutable or append-only inodes. A junction is EBUSY."""
+    """Check that the caller may remove a name from a directory.
+
+    This needs write permission, which is not checked again if `may_write` is set. In a sticky directory, the caller must also
+    own the directory or the inode. Names in an append-only directory, and names of immutable or append-only inodes, cannot be
+    removed. A junction gives EBUSY.
+    """
     if directory.flags:
         require_mutable(directory)
     if not cred.skip_checks and not may_write:
@@ -102,7 +105,7 @@ def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred, *
         require_no_junction(victim)
         require_unprotected(victim)
     if not cred.skip_checks and directory.mode & S_ISVTX and cred.uid not in (0, victim.uid, directory.uid):
-        raise FsError(errno.EPERM, f"directory {directory.ino} is sticky and inode {victim.ino} is another's")
+        raise FsError(errno.EPERM, f"directory {directory.ino} is sticky and inode {victim.ino} belongs to another user")
 
 
 def may_set_setgid(gid: int, cred: Cred) -> bool:
@@ -116,7 +119,9 @@ def others_may_link(mode: int) -> bool:
 
 
 def without_suid(mode: int) -> int:
-    """The mode after a write or a change of owner, which clear setuid and setgid. Setgid without group-execute means mandatory
-    locking and stays."""
+    """Clear setuid and setgid in a mode, as a write or a change of owner does.
+
+    Setgid without group-execute means mandatory locking, and is kept.
+    """
     mode &= ~S_ISUID
     return mode & ~S_ISGID if mode & _GROUP_EXEC else mode

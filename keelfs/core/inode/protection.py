@@ -1,9 +1,9 @@
-"""The permissions of a copy, and the report of what a copy lacks. Pure functions, for servers and clients.
+"""Computes the permissions of a copy, and reports what a copy does not preserve. Pure functions, for servers and clients.
 
-A copy must admit nobody whom its source kept out. Equal modes and ACLs are not enough for that: the copy may have another
-group, or lie outside a directory that protected the source. Such a directory is called a *barrier* here.
+A copy must not be accessible to any user who could not access its source. Equal modes and ACLs are not enough for that: the
+copy may have another group, or lie outside a directory that protected the source. Such a directory is called a *barrier* here.
 
-Nobody here knows who is in which group, so a doubtful permission is removed. Even an owner may have left its inode's group.
+Group memberships are unknown here, so a permission is removed when in doubt. Even an owner may have left its inode's group.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from keelfs.core.inode.permission import EXEC, READ
 
 #: A virtual attribute: the names of the Loss values that removing a directory and creating it again would cause.
 ATTRIBUTE: Final = b"keel.protection"
-#: The umask of such a new directory, and of the gateways.
+#: The umask for such a recreated directory, which the gateways use too.
 UMASK: Final = 0o022
 _PATH_BYTES_MAX: Final = 200
 _OTHERS: Final = (OTHER, 0)
@@ -41,7 +41,7 @@ class Loss(enum.Enum):
     ARCHIVED = "the data of {} is archived, and cannot be read until you run `keelfs file recall`"
 
 
-#: What a directory can have besides its Permissions.
+#: The losses that concern a directory's settings rather than its Permissions.
 SETTINGS: Final = (Loss.FLAGS, Loss.QUOTA, Loss.POLICY, Loss.SCHEDULE)
 
 
@@ -62,12 +62,12 @@ class Losses:
 
     def add(self, losses: Iterable[Loss], path: bytes = b"", count: int = 1) -> Losses:
         for loss in losses:
-            first, before = self._kinds.get(loss.name) or (path[-_PATH_BYTES_MAX:].decode(errors="replace"), 0)
-            self._kinds[loss.name] = first, before + count
+            first_path, old_count = self._kinds.get(loss.name) or (path[-_PATH_BYTES_MAX:].decode(errors="replace"), 0)
+            self._kinds[loss.name] = first_path, old_count + count
         return self
 
     def add_encoded(self, encoded: str, top: bytes) -> Losses:
-        """Add the losses that a server has reported. Their paths start at `top`."""
+        """Add the losses that a server has reported. Their paths are relative to `top`."""
         for name, (path, count) in json.loads(encoded or "{}").items():
             self.add([Loss[name]], b"/".join(filter(None, (top, path.encode()))), count)
         return self
@@ -83,7 +83,7 @@ class Losses:
 
 
 class Permissions(NamedTuple):
-    """Who may use an inode. `mode` includes the type. The ACLs are encoded, and empty if there are none."""
+    """An inode's owner, group, mode and ACLs. `mode` includes the type. The ACLs are encoded, and empty if absent."""
 
     uid: int
     gid: int
@@ -92,7 +92,7 @@ class Permissions(NamedTuple):
     default: bytes = b""
 
     def entries(self) -> Acl:
-        """The access ACL, or the one that is equivalent to the mode."""
+        """Return the access ACL, or the ACL that is equivalent to the mode if there is none."""
         if self.access:
             return acl.decode(self.access)
         return AclEntry(USER_OBJ, self.mode >> 6 & 7), AclEntry(GROUP_OBJ, self.mode >> 3 & 7), AclEntry(OTHER, self.mode & 7)
@@ -102,7 +102,7 @@ class Permissions(NamedTuple):
         return self._replace(mode=self.mode & ~0o777 | acl.mode_bits(entries), access=access)
 
     def inherited(self, uid: int, gid: int, mode: int, umask: int) -> Permissions:
-        """The permissions of an inode that this user creates in this directory."""
+        """Return the permissions of an inode that this user creates in this directory."""
         is_dir = stat.S_ISDIR(mode)
         if self.mode & stat.S_ISGID:
             gid, mode = self.gid, mode | stat.S_ISGID * is_dir
@@ -112,7 +112,10 @@ class Permissions(NamedTuple):
         return Permissions(uid, gid, mode, acl.encode(access) if access else b"", self.default if is_dir else b"")
 
     def owned_by(self, uid: int, gid: int) -> Permissions:
-        """The permissions under other owners. With another group, that group and others get only what both had."""
+        """Return the permissions after a change of owner and group.
+
+        If the group changes, the new group and others get only the rights that the old group and others had in common.
+        """
         if (uid, gid) == (self.uid, self.gid) or stat.S_ISLNK(self.mode):
             return self._replace(uid=uid, gid=gid)
         mode = self.mode if stat.S_ISDIR(self.mode) else self.mode & ~(stat.S_ISUID | stat.S_ISGID)
@@ -122,15 +125,17 @@ class Permissions(NamedTuple):
         return Permissions(uid, gid, mode & ~stat.S_ISGID, b"", default).with_entries(_for_any_group(self.entries()))
 
     def without_acls(self) -> Permissions:
-        """The permissions in a volume without ACLs: private, if the mode is not all that there is."""
+        """Return the permissions for a volume without ACLs. If there was an ACL, only the owner keeps access."""
         return Permissions(self.uid, self.gid, self.mode & ~0o077) if self.access or self.default else self
 
     def behind(self, barriers: Iterable[Permissions]) -> Permissions:
-        """The permissions without the entries that may apply to somebody whom one of the barriers keeps out."""
+        """Return the permissions with every entry cleared that may apply to a user whom one of the barriers denies access."""
         narrowed = self
         for barrier in () if stat.S_ISLNK(self.mode) else barriers:
             if excess := narrowed.admitted_beyond(barrier, 7):
-                entries = [entry._replace(perm=0) if _whom(self, entry) in excess else entry for entry in narrowed.entries()]
+                entries = [
+                    entry._replace(perm=0) if _principal(self, entry) in excess else entry for entry in narrowed.entries()
+                ]
                 narrowed = narrowed.with_entries(tuple(entries))
         return narrowed
 
@@ -140,30 +145,38 @@ class Permissions(NamedTuple):
         return self.owned_by(self.uid if keeps_owner else uid, self.gid).behind(barriers)
 
     def admits(self, uid: int) -> bool:
-        """Whether a user can enter (or read) the inode, whatever its groups are."""
+        """Whether a user can search this directory or read this file, whichever groups the user is in."""
         passes = _rights(self, EXEC if stat.S_ISDIR(self.mode) else READ)
-        any_group_passes = all(may for (tag, _), may in passes.items() if tag != USER)
+        any_group_passes = all(is_allowed for (tag, _), is_allowed in passes.items() if tag != USER)
         return uid in (0, self.uid) or passes.get((USER, uid), any_group_passes)
 
-    def admitted_beyond(self, barrier: Permissions, wanted: int = EXEC) -> set[tuple[int, int]]:
-        """Those who have any of the `wanted` permissions here, and may be unable to enter (or read) the barrier."""
+    def admitted_beyond(self, barrier: Permissions, bits: int = EXEC) -> set[tuple[int, int]]:
+        """Return the principals that have any of the permission `bits` here, but may be unable to search or read `barrier`.
+
+        A principal is the (tag, id) of an ACL entry.
+        """
         if self[:4] == barrier[:4]:
             return set()
-        own, passes = _rights(self, wanted), _rights(barrier, EXEC if stat.S_ISDIR(barrier.mode) else READ)
+        rights = _rights(self, bits)
+        passes = _rights(barrier, EXEC if stat.S_ISDIR(barrier.mode) else READ)
         passes[USER, barrier.uid] = True
-        # An entry does not apply to those who have a more specific one.
-        barred = {whom[0] for whom, may in passes.items() if not may and (whom not in own or whom == _OTHERS)}
-        any_group_passes = all(may for (tag, _), may in passes.items() if tag != USER)
+        # An entry does not apply to users who match a more specific entry.
+        barred = {
+            principal[0]
+            for principal, is_allowed in passes.items()
+            if not is_allowed and (principal not in rights or principal == _OTHERS)
+        }
+        any_group_passes = all(is_allowed for (tag, _), is_allowed in passes.items() if tag != USER)
 
-        def is_safe(whom: tuple[int, int]) -> bool:
-            if whom == _OTHERS:
+        def is_safe(principal: tuple[int, int]) -> bool:
+            if principal == _OTHERS:
                 return not barred
-            return passes.get(whom, any_group_passes) and (whom[0] == USER or USER not in barred)
+            return passes.get(principal, any_group_passes) and (principal[0] == USER or USER not in barred)
 
-        return {whom for whom, may in own.items() if may and not is_safe(whom)}
+        return {principal for principal, is_allowed in rights.items() if is_allowed and not is_safe(principal)}
 
     def lost_in(self, copy: Permissions, otherwise: Loss = Loss.NARROWED) -> list[Loss]:
-        """How a copy differs. `otherwise` stands for the mode and the ACLs."""
+        """Return the ways in which `copy` differs. A different mode or ACL is reported as `otherwise`."""
         differs = {Loss.OWNER: self.uid != copy.uid, Loss.GROUP: self.gid != copy.gid, otherwise: self[2:] != copy[2:]}
         return [loss for loss, is_lost in differs.items() if is_lost]
 
@@ -172,33 +185,40 @@ class Permissions(NamedTuple):
 CLOSED: Final = Permissions(0, 0, stat.S_IFDIR | 0o700)
 
 
-def barriers_left(left: Iterable[Permissions], entered: Sequence[Permissions], uid: int) -> list[Permissions]:
-    """Those of the directories above only a source for which no directory above only the copy makes up. `uid` copies."""
+def barriers_left(above_source: Iterable[Permissions], above_copy: Sequence[Permissions], uid: int) -> list[Permissions]:
+    """Return the barriers that no longer protect a copy which the user `uid` makes.
+
+    `above_source` and `above_copy` exclude the common ancestors. A barrier above the source is omitted if a directory above the
+    copy is at least as restrictive.
+    """
     return [
         barrier
-        for barrier in left
-        if not any(other.uid in (0, uid, barrier.uid) and not other.admitted_beyond(barrier) for other in entered)
+        for barrier in above_source
+        if not any(other.uid in (0, uid, barrier.uid) and not other.admitted_beyond(barrier) for other in above_copy)
     ]
 
 
-def _whom(permissions: Permissions, entry: AclEntry) -> tuple[int, int]:
+def _principal(permissions: Permissions, entry: AclEntry) -> tuple[int, int]:
     return (GROUP, permissions.gid) if entry.tag == GROUP_OBJ else _OTHERS if entry.tag == OTHER else (entry.tag, entry.id)
 
 
-def _rights(permissions: Permissions, wanted: int) -> dict[tuple[int, int], bool]:
-    """Whether each user and group of an ACL, and others, have any of these permissions. The owner is left out."""
-    mask, rights = permissions.mode >> 3 & 7, {_OTHERS: bool(permissions.mode & wanted)}
+def _rights(permissions: Permissions, bits: int) -> dict[tuple[int, int], bool]:
+    """Map each principal except the owner to whether it has any of the permission `bits`."""
+    mask = permissions.mode >> 3 & 7
+    rights = {_OTHERS: bool(permissions.mode & bits)}
     for entry in permissions.entries():
         if entry.tag == GROUP_OBJ or (mask and entry.tag in (USER, GROUP)):  # Linux ignores an ACL whose mask is empty
-            whom, may = _whom(permissions, entry), bool(entry.perm & mask & wanted)
-            rights[whom] = rights.get(whom, may) or (may and entry.tag != USER)  # a user's first entry decides
+            principal, is_allowed = _principal(permissions, entry), bool(entry.perm & mask & bits)
+            # For a user, the first entry decides. For a group, any entry may grant access.
+            rights[principal] = rights.get(principal, is_allowed) or (is_allowed and entry.tag != USER)
     return rights
 
 
 def _for_any_group(entries: Acl) -> Acl:
+    """Restrict the entries of the owning group and of others, so that the ACL is safe under any owning group."""
     rights = {entry.tag: entry.perm for entry in entries}
     common = dict.fromkeys((GROUP_OBJ, OTHER), rights[GROUP_OBJ] & rights.get(MASK, 7) & rights[OTHER])
     for entry in entries:
-        if entry.tag == GROUP:  # it may shut out members of the new group
+        if entry.tag == GROUP:  # a named group may deny access to members of the new owning group
             common[GROUP_OBJ] &= entry.perm
     return tuple([entry._replace(perm=common.get(entry.tag, entry.perm)) for entry in entries])

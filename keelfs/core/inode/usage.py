@@ -11,8 +11,8 @@ from keelfs.core.model import DIRECTORY_TYPE, SYMLINK_TYPE, Inode, Limits
 from keelfs.core.txn import ReadTxn
 
 UNIT: Final = 4096
-#: Up to this many bytes of extended attributes (labels, capabilities, short ACLs) are free, as on ext4. Beyond, all are
-#: charged. The target of a symbolic link counts with them.
+#: Up to this many bytes of extended attributes (labels, capabilities, short ACLs) are free, as on ext4. Above this limit, all
+#: their bytes are charged. The target of a symbolic link counts toward the same total.
 ATTRIBUTES_FREE: Final = 512
 
 
@@ -32,23 +32,23 @@ _EMPTY_FILE: Final = Cost(0, 1, 0)
 
 
 def charged(allocated: int, attributes: int = 0) -> int:
-    """The bytes charged for an inode with `allocated` bytes of data and `attributes` bytes of extended attributes."""
+    """Return the bytes charged for an inode with `allocated` bytes of data and `attributes` bytes of extended attributes."""
     size = (allocated + UNIT - 1) & -UNIT
     return size + charged_attributes(attributes) if attributes > ATTRIBUTES_FREE else size
 
 
 def charged_attributes(attributes: int) -> int:
-    """The part of the charge that is due to the attributes."""
+    """Return the part of the charge that is due to the attributes."""
     return (attributes + UNIT - 1) & -UNIT if attributes > ATTRIBUTES_FREE else 0
 
 
 def bytes_of(inode: Inode) -> int:
-    """The bytes charged for an inode."""
+    """Return the bytes charged for an inode."""
     return charged(inode.allocated, inode.attribute_bytes + (inode.size if inode.mode >> 12 == SYMLINK_TYPE else 0))
 
 
 def cost_of(inode: Inode) -> Cost:
-    """The charge for an inode."""
+    """Return the charge for an inode."""
     kind = inode.mode >> 12
     if inode.allocated or inode.attribute_bytes or kind == SYMLINK_TYPE:
         return Cost(bytes_of(inode), 0, 1) if kind == DIRECTORY_TYPE else Cost(bytes_of(inode), 1, 0)
@@ -63,8 +63,10 @@ def exceeds_soft(limits: Limits | None, used: int, inodes: int) -> bool:
 
 
 def ledger(txn: ReadTxn, volume: int) -> Ledger:
-    """A volume's usage and settings, valid between entries. While an entry is applied, only the settings are current
-    (accounting.py)."""
+    """Return a volume's usage and settings.
+
+    The usage is current only between entries, because accounting.py writes it at the end of each entry.
+    """
     value = txn.get(keys.ledger(volume))
     if value is None:
         raise CorruptState(f"volume {volume} has no ledger")

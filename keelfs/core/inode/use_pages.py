@@ -24,24 +24,26 @@ _EMPTY: Final = _VERSION + bytes(_DAYS.size)
 
 
 def day_at(wall_ns: int) -> int:
-    """The day to record at this time, however wrong the clock is."""
+    """Return the day to record for a time of day, clamped to the valid range in case the clock is wrong."""
     return max(1, min(wall_ns // DAY_NS, UNKNOWN_DAY - 1))
 
 
 def day_of(txn: ReadTxn, volume: int, ino: int) -> int:
-    """The day of an inode's last read. Raises CorruptState."""
-    page, at = txn.get(keys.use_page(volume, ino // PAGE_INODES)), 1 + 2 * (ino % PAGE_INODES)
-    return 0 if page is None else int.from_bytes(_checked(page)[at : at + 2], "little")
+    """Return the day of an inode's last read, or 0 if there is none. Raises CorruptState."""
+    page = txn.get(keys.use_page(volume, ino // PAGE_INODES))
+    offset = 1 + 2 * (ino % PAGE_INODES)
+    return 0 if page is None else int.from_bytes(_checked(page)[offset : offset + 2], "little")
 
 
 def set_day(txn: WriteTxn, volume: int, ino: int, day: int) -> None:
     """Replace the day of an inode. Raises CorruptState."""
-    key, at = keys.use_page(volume, ino // PAGE_INODES), 1 + 2 * (ino % PAGE_INODES)
+    key = keys.use_page(volume, ino // PAGE_INODES)
+    offset = 1 + 2 * (ino % PAGE_INODES)
     stored = txn.get(key)
     if stored is None and not day:
         return
     old = _EMPTY if stored is None else _checked(stored)
-    new = old[:at] + day.to_bytes(2, "little") + old[at + 2 :]
+    new = old[:offset] + day.to_bytes(2, "little") + old[offset + 2 :]
     if new == _EMPTY:
         txn.delete(key)
     elif new != old:
@@ -53,7 +55,7 @@ def encode(days: list[int]) -> bytes:
 
 
 def decode(page: bytes) -> list[int]:
-    """The days of a page. Raises CorruptState."""
+    """Decode the days of a page. Raises CorruptState."""
     return list(_DAYS.unpack_from(_checked(page), 1))
 
 

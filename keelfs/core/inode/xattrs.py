@@ -32,21 +32,23 @@ SYSTEM: Final = b"system."
 CAPABILITY: Final = b"security.capability"
 #: The policy of a directory (lifecycle/rules.py). Requests can read it, but neither set nor list it.
 POLICY: Final = b"system.keel.policy"
-_COUNTED: Final = 1 << 17  # more than the bytes of any list
+_COUNT_UNIT: Final = 1 << 17  # `Inode.xattr_list` is count * _COUNT_UNIT + the bytes of the name list, which are fewer
 
 
 def require_name(name: bytes) -> bytes:
-    """The namespace of an attribute. ERANGE for an invalid length, EOPNOTSUPP for an unknown namespace, EINVAL if nothing
-    follows the namespace. Of `system.` only ACLs are supported: neither Linux nor KeelFS defines who may set other attributes
-    there."""
+    """Validate an attribute's name, and return its namespace.
+
+    Raises ERANGE for an invalid length, EOPNOTSUPP for an unknown namespace, and EINVAL if nothing follows the namespace. In
+    `system.`, only ACLs are supported, because neither Linux nor KeelFS defines who may set other attributes there.
+    """
     if not 0 < len(name) <= XATTR_NAME_MAX:
-        raise FsError(errno.ERANGE, f"an attribute's name has 1 to {XATTR_NAME_MAX} bytes, not {len(name)}")
+        raise FsError(errno.ERANGE, f"an attribute's name must have 1 to {XATTR_NAME_MAX} bytes, not {len(name)}")
     if name in acl.NAMES:
         return SYSTEM
     for space in (USER, SECURITY, TRUSTED):
         if name.startswith(space):
             if len(name) == len(space) or b"\0" in name:
-                raise FsError(errno.EINVAL, "an attribute's name has no NUL and something behind its namespace")
+                raise FsError(errno.EINVAL, "an attribute's name must not contain NUL or be only a namespace")
             return space
     raise FsError(errno.EOPNOTSUPP, "an attribute's name must start with 'user.', 'trusted.' or 'security.'")
 
@@ -66,25 +68,29 @@ def require_change(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None
 
 
 def require_sight(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
-    """Check that `cred` may read attributes of this namespace: ENODATA if it may not know of them, EACCES if it may not read
-    them."""
+    """Check that `cred` may read attributes of this namespace.
+
+    Raises ENODATA if their existence is hidden from the caller, and EACCES if the caller lacks read permission.
+    """
     if space == USER:
         if not (inode.is_reg or inode.is_dir):
             raise FsError(errno.ENODATA, "user attributes are for regular files and directories")
         require(txn, inode, READ, cred)
     elif space == TRUSTED and not cred.skip_checks and cred.uid != 0:
-        raise FsError(errno.ENODATA, "trusted attributes are root's")
+        raise FsError(errno.ENODATA, "only root can read trusted attributes")
 
 
 def without_capability(txn: ReadTxn, inode: Inode) -> Inode:
-    """The inode without its file capabilities, which a write or a change of owner removes; unchanged if it has none. The caller
-    deletes the key."""
+    """Return the inode without its file capabilities, which a write or a change of owner removes.
+
+    The inode is unchanged if it has none. The caller must delete the attribute's key.
+    """
     value = txn.get(keys.xattr(inode.ino, CAPABILITY)) if inode.xattr_list else None
     return inode if value is None else changed(inode, CAPABILITY, value, None)
 
 
 def changed(inode: Inode, name: bytes, before: bytes | None, after: bytes | None) -> Inode:
-    """The inode after the value of an attribute or ACL changed; None = no value."""
+    """Return the inode with its attribute totals updated for a changed attribute or ACL. None means no value."""
     listing, size = inode.xattr_list, inode.attribute_bytes
     if before is not None:
         listing, size = listing - listed(name), size - len(name) - len(before)
@@ -97,12 +103,12 @@ def require_capacity(before: Inode, after: Inode) -> None:
     """Raise ENOSPC if the attributes grow beyond the limits of one inode. A loaded inode may be beyond them already."""
     if after.attribute_bytes > max(XATTRS_BYTES_MAX, before.attribute_bytes):
         raise FsError(errno.ENOSPC, f"the attributes of an inode have at most {XATTRS_BYTES_MAX} bytes")
-    if after.xattr_list % _COUNTED > XATTR_LIST_MAX:
+    if after.xattr_list % _COUNT_UNIT > XATTR_LIST_MAX:
         raise FsError(errno.ENOSPC, f"the names of all attributes have at most {XATTR_LIST_MAX} bytes")
-    if after.xattr_list // _COUNTED > max(XATTRS_MAX, before.xattr_list // _COUNTED):
+    if after.xattr_list // _COUNT_UNIT > max(XATTRS_MAX, before.xattr_list // _COUNT_UNIT):
         raise FsError(errno.ENOSPC, f"an inode has at most {XATTRS_MAX} attributes")
 
 
 def listed(name: bytes) -> int:
-    """What a name adds to `Inode.xattr_list`: its bytes in the list, and one to the count in the upper bits."""
-    return len(name) + 1 + (0 if name in acl.NAMES else _COUNTED)
+    """Return what a name adds to `Inode.xattr_list`: its length in the list and, except for ACLs, one to the count."""
+    return len(name) + 1 + (0 if name in acl.NAMES else _COUNT_UNIT)

@@ -1,8 +1,8 @@
 """The invariants of the state, and their check. docs/internals/invariants.md lists the same in prose, by number.
 
-`check` is used by tests and by `keelfs fsck`, which gives it the state of a volume in use at one index. It reads the state in
-key order and keeps what grows with the state in a workspace, so that it can check any size. Each group of rules is in one
-file. It reads its data once and yields each violation with the number of the rule.
+Tests and `keelfs fsck` use `check`; fsck passes it the state of a live volume at one index. It reads the state in key order,
+and keeps all data that grows with the state in a workspace, so that it can check a state of any size. Each group of rules has
+its own module, which reads its data once and yields each violation with the number of the rule.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ RULES: Final[dict[int, str]] = {
     7: "A file with one name has its directory as `parent`; one with several has parent 0 and a count of names per directory.",
     8: "Exactly the inodes with nlink 0 are marked as orphans, and they have no parent.",
     9: 'The cookie of an entry is below the next one of its directory, and not that of "." or "..".',
-    10: "`allocated` equals the bytes that a file's extents cover; a chunk counts for its state instead if that is more.",
+    10: "`allocated` equals the bytes that a file's extents cover; a chunk's metadata counts instead if it is larger.",
     11: "Chunks belong to regular files; extents are sorted, disjoint, nonempty, and within slice, chunk and (but zeros) file.",
     12: "A slice in use has one size and kind, as many owners (chunks) as are counted, and is not in the delete queue.",
     13: "Inline bytes are stored for exactly the inline slices in use, and digests only for other slices in use. "
@@ -59,7 +59,7 @@ RULES: Final[dict[int, str]] = {
     20: "A volume is found by its name, and has its own root; only a volume that is being loaded has a progress record.",
     21: "The use count of an ACL equals its uses by inodes of its volume, and is not 0.",
     22: "An ACL is valid, in its normal form, stored once, and found by its bytes.",
-    23: "An access ACL says more than a mode, and agrees with the permission bits; those of the group are its mask.",
+    23: "An access ACL is not equivalent to a mode, and agrees with the permission bits; the group bits are its mask.",
     24: "Only directories have a default ACL, and symbolic links have no ACL.",
     25: "A lock belongs to an open or closing session and a regular file of its volume; both indexes and the counts agree "
     "with the locks.",
@@ -73,7 +73,7 @@ RULES: Final[dict[int, str]] = {
     35: "Exactly the directories with nlink above 0 and no name, except roots, are trees that are being removed.",
     36: "A slice number is allocated once, in ascending ranges, to an open session (0 = the service). "
     "Pages of used numbers belong to such a range.",
-    38: "An unfinished clone has a top without a parent, in an existing volume, and reserved numbers of its own.",
+    38: "An unfinished clone has a root without a parent, in an existing volume, and reserved numbers of its own.",
     40: "No mirror of this cluster has reported an index or a time after the newest entry.",
     41: "A cluster that replaced this one did so in a later epoch than this one's own.",
     44: "No volume is in quarantine.",
@@ -89,7 +89,7 @@ RULES: Final[dict[int, str]] = {
 
 
 def _damage(state: State) -> Iterator[Violation]:
-    return (Violation(1, f"{key!r}: {why}") for key, why in state.damage.items())
+    return (Violation(1, f"{key!r}: {reason}") for key, reason in state.damage.items())
 
 
 #: No group depends on an earlier one, so a check that resumes skips those that have finished.
@@ -115,7 +115,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
 
 
 def check(txn: ReadTxn) -> list[Violation]:
-    """All violations; an empty list if the state is sound."""
+    """Return all violations, ordered by rule number. The list is empty if the state is sound."""
     return sorted(violations(State(txn)), key=lambda violation: violation.number)
 
 

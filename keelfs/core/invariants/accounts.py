@@ -1,4 +1,4 @@
-"""Usage of directories, users and groups: I27 to I29, by a recount.
+"""Checks the usage of directories, users and groups by recounting it: I27 to I29.
 
 A directory's sum is the cost of its own entries plus the sums of its subdirectories. So directories are processed from the
 leaves up, each once.
@@ -26,49 +26,49 @@ def check(state: State) -> Iterator[Violation]:
     yield from _trees(state, limited)
     yield from _owners(state)
     yield from _links(state)
-    kept = {key for key, _ in state.pairs(keys.LIMITED)}
-    for key in sorted(limited ^ kept):
-        there = "has limits and is not listed" if key in limited else "is listed and has no limits"
+    indexed = {key for key, _ in state.pairs(keys.LIMITED)}
+    for key in sorted(limited ^ indexed):
+        problem = "has limits and is not listed" if key in limited else "is listed and has no limits"
         yield Violation(
-            29, f"directory {keys.number_at(key, 5)} of volume {keys.short_at(key, 1)} {there}", ino=keys.number_at(key, 5)
+            29, f"directory {keys.number_at(key, 5)} of volume {keys.short_at(key, 1)} {problem}", ino=keys.number_at(key, 5)
         )
 
 
 class SubtreeSums(NamedTuple):
-    """The usage below each directory, by row."""
+    """The usage below each directory, indexed by its row in the inode table."""
 
     bytes: memoryview
     files: memoryview
     dirs: memoryview
-    height: memoryview  # the true one
+    height: memoryview  # the exact height, whereas accounts store an upper bound
 
     def of(self, row: int) -> usage.Cost:
         return usage.Cost(self.bytes[row], self.files[row], self.dirs[row])
 
 
 def below(state: State) -> SubtreeSums:
-    """Recount all directories. Those that are their own ancestors have only a partial sum."""
+    """Recount the usage below every directory. Directories in a cycle get only a partial sum."""
     table = state.inodes
     column, rows = state.workspace.column, len(table)
     sums = SubtreeSums(column("Q", rows), column("Q", rows), column("Q", rows), column("I", rows))
     linked = Sorted(state.workspace, 16)
     state.run("counting usage", partial(_count_entries, state, sums, linked), state.ranges(keys.DENTRY))
     for record, _ in groupby(linked):  # the bytes of a file with several names in a directory count once
-        above, row = divmod(record, 1 << 64)
-        sums.bytes[above] += due(state, row, table.number[above])
-    waits = column("I", rows)  # for each subdirectory, and for its own turn
+        parent_row, row = divmod(record, 1 << 64)
+        sums.bytes[parent_row] += due(state, row, table.number[parent_row])
+    pending = column("I", rows)  # a sum is final at 0: one count per subdirectory, and one for the directory's own visit
     for row in table.rows_of(DIRECTORY):
-        waits[row] += 1
+        pending[row] += 1
         if (parent := table.find(account_parent(state, row))) != NOWHERE:
-            waits[parent] += 1
+            pending[parent] += 1
     for start in table.rows_of(DIRECTORY):
         row = start
-        waits[row] -= 1
-        while not waits[row] and (parent := table.find(account_parent(state, row))) != NOWHERE:
+        pending[row] -= 1
+        while not pending[row] and (parent := table.find(account_parent(state, row))) != NOWHERE:
             for total in (sums.bytes, sums.files, sums.dirs):
                 total[parent] += total[row]
             sums.height[parent] = max(sums.height[parent], sums.height[row] + 1)
-            waits[parent] -= 1
+            pending[parent] -= 1
             if table.type(parent) != DIRECTORY:
                 break
             row = parent
@@ -76,7 +76,7 @@ def below(state: State) -> SubtreeSums:
 
 
 def account_parent(state: State, row: int) -> int:
-    """The directory that is charged for the contents of this one. None is charged for those of `.trash`."""
+    """Return the directory that is also charged for this directory's contents: its parent, or 0 for `.trash`."""
     table = state.inodes
     if table.number[row] in table.of_trash:
         volume = state.volumes.get(table.volume[row])
@@ -86,11 +86,11 @@ def account_parent(state: State, row: int) -> int:
 
 
 def _count_entries(state: State, sums: SubtreeSums, linked: Sorted, directories: range) -> None:
-    """Write the cost of each directory's entries, without the bytes of files with several names: those go to `linked`."""
+    """Store the cost of each directory's entries in `sums`. The bytes of hard-linked files are deferred to `linked`."""
     table = state.inodes
     with linked.adding() as add:
         for parent, entries in state.directories(directories):
-            if (above := table.find(parent)) == NOWHERE:
+            if (parent_row := table.find(parent)) == NOWHERE:
                 continue
             size = files = dirs = 0
             for _, value in entries:
@@ -101,19 +101,22 @@ def _count_entries(state: State, sums: SubtreeSums, linked: Sorted, directories:
                 if is_dir or table.nlink[row] < 2:
                     size += table.charged[row]
                 else:
-                    add(above << 64 | row)
-            sums.bytes[above], sums.files[above], sums.dirs[above] = size, files, dirs
+                    add(parent_row << 64 | row)
+            sums.bytes[parent_row], sums.files[parent_row], sums.dirs[parent_row] = size, files, dirs
 
 
 def due(state: State, row: int, parent: int) -> int:
-    """The bytes that a directory must be charged for a file with several names: as recorded, while the file has a backlog."""
+    """Return the bytes that a directory should be charged for a hard-linked file.
+
+    This is the file's current charge or, while the file has a backlog, the amount recorded in its link key.
+    """
     ino = state.inodes.number[row]
     value = state.get(keys.link(ino, parent)) if state.count[keys.BACKLOG] and state.get(keys.backlog(ino)) else None
     return state.inodes.charged[row] if value is None else codec.decode_names(value).bytes
 
 
 def mischarged(state: State) -> Iterator[tuple[bytes, int]]:
-    """The link keys that record other bytes than are due, each with those that are."""
+    """Yield (key, correct bytes) for each link key that records a wrong charge."""
     for key, value in state.pairs(keys.LINK):
         row = state.inodes.find(keys.number_at(key))
         if row != NOWHERE and (size := due(state, row, keys.number_at(key, 9))) != codec.decode_names(value).bytes:
@@ -121,7 +124,7 @@ def mischarged(state: State) -> Iterator[tuple[bytes, int]]:
 
 
 def stray_backlogs(state: State) -> Iterator[bytes]:
-    """The backlogs that belong to no file with several names."""
+    """Yield the keys of backlogs that do not belong to a hard-linked file."""
     table = state.inodes
     for key, _ in state.pairs(keys.BACKLOG):
         row = table.find(keys.number_at(key))
@@ -134,87 +137,87 @@ def _links(state: State) -> Iterator[Violation]:
         ino = keys.number_at(key)
         yield Violation(27, f"directory {keys.number_at(key, 9)} is not charged the {size} bytes of inode {ino}", ino=ino)
     for ino in map(keys.number_at, stray_backlogs(state)):
-        yield Violation(27, f"inode {ino} has a backlog, and is no file with several names", ino=ino)
+        yield Violation(27, f"inode {ino} has a backlog, but is not a hard-linked file", ino=ino)
 
 
 def low_heights(state: State) -> Iterator[int]:
-    """The directories whose height is not greater than that of a subdirectory."""
+    """Yield the directories whose height is not greater than that of a subdirectory."""
     for _, value in state.pairs(keys.TREE):
-        held = codec.decode_account(value)
-        above = state.get(keys.tree(held.parent))
-        if above is not None and codec.decode_account(above).height <= held.height:
-            yield held.parent
+        account = codec.decode_account(value)
+        parent_value = state.get(keys.tree(account.parent))
+        if parent_value is not None and codec.decode_account(parent_value).height <= account.height:
+            yield account.parent
 
 
 def _trees(state: State, limited: set[bytes]) -> Iterator[Violation]:
     table = state.inodes
     sums = below(state)
-    found = 0
+    account_count = 0
     for key, value in state.pairs(keys.TREE):
-        ino, held = keys.number_at(key), codec.decode_account(value)
+        ino, account = keys.number_at(key), codec.decode_account(value)
         row = table.find(ino)
-        if held.limits is not None and row != NOWHERE:
+        if account.limits is not None and row != NOWHERE:
             limited.add(keys.limited(table.volume[row], ino))
         if not table.is_living_directory(row):
             yield Violation(27, f"inode {ino} has the account of a directory, and is a file", ino=ino)
             continue
-        found += 1
-        counted = sums.of(row)
-        if (held.parent, held.bytes, held.files, held.dirs) != (account_parent(state, row), *counted):
-            yield Violation(27, f"directory {ino} in {table.parent[row]} holds {counted}, its account says {held}", ino=ino)
-        if held.height > counted.dirs:
-            yield Violation(27, f"directory {ino} has {counted.dirs} directories on {held.height} levels below it", ino=ino)
-        yield from _grace(f"directory {ino}", held)
+        account_count += 1
+        recount = sums.of(row)
+        if (account.parent, account.bytes, account.files, account.dirs) != (account_parent(state, row), *recount):
+            yield Violation(27, f"directory {ino} in {table.parent[row]} holds {recount}, its account says {account}", ino=ino)
+        if account.height > recount.dirs:
+            yield Violation(27, f"directory {ino} has {recount.dirs} directories on {account.height} levels below it", ino=ino)
+        yield from _grace(f"directory {ino}", account)
     for ino in dict.fromkeys(low_heights(state)):
         yield Violation(27, f"directory {ino} has more levels below it than its account says", ino=ino)
-    if found != sum(1 for row in table.rows_of(DIRECTORY) if table.nlink[row]):
+    if account_count != sum(1 for row in table.rows_of(DIRECTORY) if table.nlink[row]):
         for ino in (table.number[row] for row in table.rows_of(DIRECTORY) if table.nlink[row]):
             if state.get(keys.tree(ino)) is None:
                 yield Violation(27, f"directory {ino} has no account", ino=ino)
 
 
 def owners(state: State) -> dict[bytes, usage.Cost]:
-    """The recounted usage of each user and group, by the key of the account."""
-    counted: dict[bytes, usage.Cost] = {}
+    """Recount the usage of each user and group, and return it by account key."""
+    recount: dict[bytes, usage.Cost] = {}
     for (volume, uid, gid), cost in state.workspace.map("counting owners", partial(_owned, state), state.parts):
         for key in (keys.owner(volume, keys.USER, uid), keys.owner(volume, keys.GROUP, gid)):
-            counted[key] = usage.Cost(*map(operator.add, counted.get(key, usage.Cost()), cost))
-    return counted
+            recount[key] = usage.Cost(*map(operator.add, recount.get(key, usage.Cost()), cost))
+    return recount
 
 
 def _owned(state: State, part: InodeRange) -> Iterable[tuple[tuple[int, int, int], list[int]]]:
-    """The cost of a part's inodes, by volume, user and group."""
+    """Sum the cost of the inodes in `part` by volume, user and group."""
     table, of_trash = state.inodes, state.inodes.of_trash
-    counted: defaultdict[tuple[int, int, int], list[int]] = defaultdict(lambda: [0, 0, 0])
+    recount: defaultdict[tuple[int, int, int], list[int]] = defaultdict(lambda: [0, 0, 0])
     columns = (table.number, table.volume, table.uid, table.gid, table.mode, table.charged, table.is_trashed)
     for ino, volume, uid, gid, mode, charged, is_trashed in zip(*[column[part.rows] for column in columns], strict=True):
         if not is_trashed and ino not in of_trash:
-            held = counted[volume, uid, gid]
-            held[0] += charged
-            held[2 if mode >> 12 == DIRECTORY else 1] += 1
-    return counted.items()
+            totals = recount[volume, uid, gid]
+            totals[0] += charged
+            totals[2 if mode >> 12 == DIRECTORY else 1] += 1
+    return recount.items()
 
 
 def _owners(state: State) -> Iterator[Violation]:
-    counted = owners(state)
+    recount = owners(state)
     for key, value in state.pairs(keys.OWNER):
-        held, cost = codec.decode_account(value), counted.pop(key, usage.Cost())
+        account, cost = codec.decode_account(value), recount.pop(key, usage.Cost())
         name = owner_name(key)
-        if (held.bytes, held.files, held.dirs) != cost:
-            yield Violation(28, f"{name} has account {held}, a recount gives {cost}", volume=keys.short_at(key, 1))
-        elif not (held.files or held.dirs) and (held.limits is None or held.inherited):
-            yield Violation(28, f"{name} holds nothing and has account {held}", volume=keys.short_at(key, 1))
-        yield from _grace(name, held)
-    for key, cost in counted.items():
+        if (account.bytes, account.files, account.dirs) != cost:
+            yield Violation(28, f"{name} has account {account}, a recount gives {cost}", volume=keys.short_at(key, 1))
+        elif not (account.files or account.dirs) and (account.limits is None or account.inherited):
+            yield Violation(28, f"{name} holds nothing and has account {account}", volume=keys.short_at(key, 1))
+        yield from _grace(name, account)
+    for key, cost in recount.items():
         yield Violation(28, f"{owner_name(key)} has no account, a recount gives {cost}", volume=keys.short_at(key, 1))
 
 
 def owner_name(key: bytes) -> str:
-    """The owner of an account, for messages."""
-    what = "user" if key[5:6] == keys.USER else "group"
-    return f"{what} {keys.short_at(key, 6)} of volume {keys.short_at(key, 1)}"
+    """Describe the user or group of an account key, for messages."""
+    kind = "user" if key[5:6] == keys.USER else "group"
+    return f"{kind} {keys.short_at(key, 6)} of volume {keys.short_at(key, 1)}"
 
 
-def _grace(name: str, held: KeptAccount) -> Iterator[Violation]:
-    if usage.exceeds_soft(held.limits, held.bytes, held.files + held.dirs) != bool(held.since_ns):
-        yield Violation(29, f"{name} exceeds its soft limits since {held.since_ns}: {held}")
+def _grace(name: str, account: KeptAccount) -> Iterator[Violation]:
+    if usage.exceeds_soft(account.limits, account.bytes, account.files + account.dirs) != bool(account.since_ns):
+        yield Violation(29, f"{name} exceeds its soft limits since {account.since_ns}: {account}")

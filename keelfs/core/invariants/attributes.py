@@ -1,4 +1,4 @@
-"""Extended attributes, link targets and ACLs: I18, I19, I21 to I24."""
+"""Checks extended attributes, symlink targets and ACLs: I18, I19, I21 to I24."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ def check(state: State) -> Iterator[Violation]:
     yield from _symlinks(state)
     if not (state.inodes.has_rare or state.count[keys.XATTR] or state.count[keys.ACL] or state.count[keys.ACL_NUMBER]):
         return
-    lists = {keys.number_at(key): codec.decode_acl(value) for key, value in state.pairs(keys.ACL)}
+    acls = {keys.number_at(key): codec.decode_acl(value) for key, value in state.pairs(keys.ACL)}
     uses = Sorted(state.workspace, 8)
-    yield from state.check("checking attributes", partial(_inodes, state, lists, uses), state.parts)
-    used = Counter(uses)
-    used.update(number for inode in state.saved_inodes() for number in (inode.acl, inode.default_acl) if number)
-    yield from _lists(state, lists, used)
+    yield from state.check("checking attributes", partial(_inodes, state, acls, uses), state.parts)
+    use_counts = Counter(uses)
+    use_counts.update(number for inode in state.saved_inodes() for number in (inode.acl, inode.default_acl) if number)
+    yield from _check_acls(state, acls, use_counts)
 
 
-def _inodes(state: State, lists: dict[int, KeptAcl], uses: Sorted, part: InodeRange) -> Iterator[Violation]:
-    names = _Names(state, lists, part.numbers)
+def _inodes(state: State, acls: dict[int, KeptAcl], uses: Sorted, part: InodeRange) -> Iterator[Violation]:
+    cursor = _XattrCursor(state, acls, part.numbers)
     with uses.adding() as add:
         for inode in state.each_inode(part.numbers):
-            yield from names.check(inode)
+            yield from cursor.check(inode)
             if inode.acl or inode.default_acl:
                 for number in filter(None, (inode.acl, inode.default_acl)):
                     add(number)
-                yield from _inodes_acls(inode, lists)
-    yield from names.strays(None)
+                yield from _inodes_acls(inode, acls)
+    yield from cursor.strays(None)
 
 
 def _symlinks(state: State) -> Iterator[Violation]:
@@ -57,11 +57,11 @@ def _symlinks(state: State) -> Iterator[Violation]:
             yield Violation(19, f"symbolic link {ino} has no target", ino=ino)
 
 
-class _Names:
-    """The attributes, read in parallel with the inodes."""
+class _XattrCursor:
+    """A cursor over the extended attributes, which advances in step with the scan of the inodes."""
 
-    def __init__(self, state: State, lists: dict[int, KeptAcl], numbers: range) -> None:
-        self._acl_bytes = {number: len(held.value) for number, held in lists.items()}
+    def __init__(self, state: State, acls: dict[int, KeptAcl], numbers: range) -> None:
+        self._acl_bytes = {number: len(record.value) for number, record in acls.items()}
         self._pairs = state.pairs(keys.XATTR, numbers)
         self._next = next(self._pairs, None)
 
@@ -76,8 +76,8 @@ class _Names:
             names, size = names + xattrs.listed(name), size + len(name) + len(value)
             self._next = next(self._pairs, None)
         if (inode.xattr_list, inode.attribute_bytes) != (names, size):
-            known = f"the attribute list {inode.xattr_list:#x} with {inode.attribute_bytes} bytes"
-            yield Violation(18, f"inode {inode.ino} knows of {known}; {names:#x} and {size} are there", ino=inode.ino)
+            summary = f"the attribute list {inode.xattr_list:#x} with {inode.attribute_bytes} bytes"
+            yield Violation(18, f"inode {inode.ino} records {summary}; a recount gives {names:#x} and {size}", ino=inode.ino)
 
     def strays(self, before: int | None) -> Iterator[Violation]:
         """Report the attributes that have no inode, up to the inode number `before`."""
@@ -89,45 +89,45 @@ class _Names:
             self._next = next(self._pairs, None)
 
 
-def _inodes_acls(inode: Inode, lists: dict[int, KeptAcl]) -> Iterator[Violation]:
+def _inodes_acls(inode: Inode, acls: dict[int, KeptAcl]) -> Iterator[Violation]:
     if (inode.default_acl and not inode.is_dir) or (inode.acl and inode.is_symlink):
         yield Violation(
             24, f"inode {inode.ino} of mode {inode.mode:o} has ACLs {inode.acl} and {inode.default_acl}", ino=inode.ino
         )
     for number in (inode.acl, inode.default_acl):
-        if number in lists and lists[number].volume != inode.volume:
+        if number in acls and acls[number].volume != inode.volume:
             yield Violation(
                 21,
-                f"inode {inode.ino} of volume {inode.volume} has ACL {number} of volume {lists[number].volume}",
+                f"inode {inode.ino} of volume {inode.volume} has ACL {number} of volume {acls[number].volume}",
                 ino=inode.ino,
             )
-    held = lists.get(inode.acl)
-    if held is None:
+    record = acls.get(inode.acl)
+    if record is None:
         return
     with contextlib.suppress(FsError):  # another invariant reports this
-        entries = acl.decode(held.value)
+        entries = acl.decode(record.value)
         if not acl.says_more(entries) or acl.mode_bits(entries) != inode.mode & 0o777:
             yield Violation(23, f"inode {inode.ino} has mode {inode.mode:o} and ACL {entries}", ino=inode.ino)
 
 
-def _lists(state: State, lists: dict[int, KeptAcl], used: Counter[int]) -> Iterator[Violation]:
-    found = {key[1:]: codec.decode_counter(value) for key, value in state.pairs(keys.ACL_NUMBER)}
-    for number in sorted(used.keys() | lists.keys()):
-        held = lists.get(number)
-        if held is None or held.uses != used[number]:
-            there = "missing" if held is None else f"kept with {held.uses} uses"
-            yield Violation(21, f"ACL {number} is used {used[number]} times, and {there}")
-        if held is None:
+def _check_acls(state: State, acls: dict[int, KeptAcl], use_counts: Counter[int]) -> Iterator[Violation]:
+    by_digest = {key[1:]: codec.decode_counter(value) for key, value in state.pairs(keys.ACL_NUMBER)}
+    for number in sorted(use_counts.keys() | acls.keys()):
+        record = acls.get(number)
+        if record is None or record.uses != use_counts[number]:
+            status = "missing" if record is None else f"stored with {record.uses} uses"
+            yield Violation(21, f"ACL {number} is used {use_counts[number]} times, and {status}")
+        if record is None:
             continue
-        if found.pop(acl_store.digest(held.volume, held.value), None) != number:
+        if by_digest.pop(acl_store.digest(record.volume, record.value), None) != number:
             yield Violation(22, f"ACL {number} is not found by its bytes")
         try:
-            entries = acl.decode(held.value)
+            entries = acl.decode(record.value)
             acl.require_valid(entries)
         except FsError as refusal:
             yield Violation(22, f"ACL {number}: {refusal}")
         else:
-            if acl.encode(entries) != held.value:
-                yield Violation(22, f"ACL {number} has ids where none count")
-    for digest, number in found.items():
-        yield Violation(22, f"ACL {number} is found by {digest.hex()[:16]}, which are not its bytes")
+            if acl.encode(entries) != record.value:
+                yield Violation(22, f"ACL {number} has ids in entries that name no user or group")
+    for digest, number in by_digest.items():
+        yield Violation(22, f"ACL {number} is indexed by {digest.hex()[:16]}, which is not its digest")

@@ -1,4 +1,4 @@
-"""The state of clients: sessions, results, locks. I16, I25, I26."""
+"""Checks sessions, their results and their locks: I16, I25 and I26."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ def check(state: State) -> Iterator[Violation]:
 def _sessions(state: State) -> Iterator[Violation]:
     acked = {keys.number_at(key): codec.decode_acked(value) for key, value in state.pairs(keys.SESSION_ACKED)}
     for number in sorted(state.sessions.keys() ^ acked.keys()):
-        there = "open and has no acknowledged seq" if number in state.sessions else "not open and has an acknowledged seq"
-        yield Violation(16, f"session {number} is {there}")
+        problem = "open and has no acknowledged seq" if number in state.sessions else "not open and has an acknowledged seq"
+        yield Violation(16, f"session {number} is {problem}")
     for number, session in state.sessions.items():
-        found = acked.get(number)
-        if session.volume not in state.volumes or (found is not None and found.volume != session.volume):
-            yield Violation(16, f"session {number} is of volume {session.volume}")
-        if found is not None and 0 < found.dormant < CLOSING and any(True for _ in state.pairs(keys.locked_bys(number))):
+        record = acked.get(number)
+        if session.volume not in state.volumes or (record is not None and record.volume != session.volume):
+            yield Violation(16, f"session {number} has volume {session.volume}, which is missing or inconsistent")
+        if record is not None and 0 < record.dormant < CLOSING and any(True for _ in state.pairs(keys.locked_bys(number))):
             yield Violation(25, f"session {number} is dormant and has locks")
     for key, _ in state.pairs(keys.RESULT):
         number, seq = keys.number_at(key), keys.number_at(key, 9)
         if number not in acked or (seq <= acked[number].seq and acked[number].dormant != CLOSING):
-            yield Violation(16, f"result {seq} of session {number} is kept and nobody may ask for it")
+            yield Violation(16, f"result {seq} of session {number} is stored but can no longer be requested")
     for number in sorted({keys.number_at(key) for key, _ in state.pairs(keys.LATE_WRITES)} - acked.keys()):
         yield Violation(16, f"session {number} is not open and has late writes")
     for number in sorted({keys.number_at(key) for key, _ in state.pairs(keys.CLAIM)} - acked.keys()):
@@ -40,23 +40,23 @@ def _sessions(state: State) -> Iterator[Violation]:
 
 
 def _locks(state: State) -> Iterator[Violation]:
-    """Check the locks and their entries in both indexes, then whether the indexes have any others."""
+    """Check that each lock is valid and is in both indexes, and that the indexes have no other entries."""
     owners = waits = 0
     counts: Counter[int] = Counter()
     for key, value in state.pairs(keys.LOCKS):
-        ino, kind, found = keys.number_at(key), key[9], locks.decode(value)
-        yield from _ranges(ino, kind, found)
-        yield from _owners(state, ino, found)
-        counts.update(sessions := found.by_session())
+        ino, kind, lock_set = keys.number_at(key), key[9], locks.decode(value)
+        yield from _ranges(ino, kind, lock_set)
+        yield from _owners(state, ino, lock_set)
+        counts.update(sessions := lock_set.by_session())
         for session in sorted(sessions):
             if state.get(keys.locked_by(session, ino, kind)) is None:
-                yield Violation(25, f"session {session} locks inode {ino}, and the index does not say so")
-        for one in found.waiters:
-            wait = state.get(keys.lock_wait(one.lock.session, one.seq))
-            if wait is None or codec.decode_lock_wait(wait) != codec.LockWait(ino, kind, one.lock.owner):
-                yield Violation(25, f"session {one.lock.session} waits for inode {ino}, and the index does not say so")
+                yield Violation(25, f"session {session} locks inode {ino}, but the index lacks this lock")
+        for waiter in lock_set.waiters:
+            wait = state.get(keys.lock_wait(waiter.lock.session, waiter.seq))
+            if wait is None or codec.decode_lock_wait(wait) != codec.LockWait(ino, kind, waiter.lock.owner):
+                yield Violation(25, f"the index lacks the wait of session {waiter.lock.session} for inode {ino}")
         owners += len(sessions)
-        waits += len(found.waiters)
+        waits += len(lock_set.waiters)
     if (owners, waits) != (state.count[keys.LOCKED_BY], state.count[keys.LOCK_WAIT]):
         yield from _strays(state)
     stored = {keys.number_at(key): codec.decode_counter(value) for key, value in state.pairs(keys.LOCK_COUNT)}
@@ -64,13 +64,15 @@ def _locks(state: State) -> Iterator[Violation]:
         yield Violation(25, f"session {session} has {counts[session]} locks, and its count is {stored.get(session, 'missing')}")
 
 
-def _owners(state: State, ino: int, found: LockSet) -> Iterator[Violation]:
+def _owners(state: State, ino: int, lock_set: LockSet) -> Iterator[Violation]:
     table = state.inodes
     row = table.find(ino)
-    for lock in (*found.held, *[one.lock for one in found.waiters]):
+    for lock in (*lock_set.held, *[waiter.lock for waiter in lock_set.waiters]):
         session = state.sessions.get(lock.session)
         if row == NOWHERE or table.mode[row] >> 12 != REGULAR or session is None or session.volume != table.volume[row]:
-            text = f"inode {ino} is locked by session {lock.session}: one of them does not exist, or they do not fit"
+            text = (
+                f"inode {ino} is locked by session {lock.session}: one of them does not exist, or the type or volume is wrong"
+            )
             yield Violation(25, text)
 
 
@@ -82,23 +84,23 @@ def _strays(state: State) -> Iterator[Violation]:
             yield Violation(25, f"the index says that session {session} locks inode {ino}, and it does not")
     for key, value in state.pairs(keys.LOCK_WAIT):
         session, seq, wait = keys.number_at(key), keys.number_at(key, 9), codec.decode_lock_wait(value)
-        held = state.get(keys.locks(wait.ino, wait.kind))
-        waiters = () if held is None else locks.decode(held).waiters
-        if (session, seq) not in {(one.lock.session, one.seq) for one in waiters}:
+        encoded_locks = state.get(keys.locks(wait.ino, wait.kind))
+        waiters = () if encoded_locks is None else locks.decode(encoded_locks).waiters
+        if (session, seq) not in {(waiter.lock.session, waiter.seq) for waiter in waiters}:
             yield Violation(25, f"the index says that session {session} waits for inode {wait.ino}, and it does not")
 
 
-def _ranges(ino: int, kind: int, found: LockSet) -> Iterator[Violation]:
-    held = found.held
+def _ranges(ino: int, kind: int, lock_set: LockSet) -> Iterator[Violation]:
+    held = lock_set.held
     if list(held) != sorted(held, key=lambda lock: (lock.first, lock.last, lock.session, lock.owner)):
         yield Violation(26, f"the locks of inode {ino} are not sorted")
-    for at, one in enumerate(held):
-        if not 0 <= one.first <= one.last <= locks.LAST or one.type not in (locks.F_RDLCK, locks.F_WRLCK):
-            yield Violation(26, f"inode {ino}, kind {kind}: {one}")
-        for other in held[at + 1 :]:
-            touches = one.who == other.who and other.first <= one.last + 1
-            if one.blocks(other) or (touches and (other.first <= one.last or one.type == other.type)):
-                yield Violation(26, f"inode {ino}, kind {kind}: {one} and {other}")
-    for waiter in found.waiters:
-        if not found.blockers(waiter.lock):
+    for index, held_lock in enumerate(held):
+        if not 0 <= held_lock.first <= held_lock.last <= locks.LAST or held_lock.type not in (locks.F_RDLCK, locks.F_WRLCK):
+            yield Violation(26, f"inode {ino}, kind {kind}: {held_lock}")
+        for other in held[index + 1 :]:
+            touches = held_lock.full_owner == other.full_owner and other.first <= held_lock.last + 1
+            if held_lock.blocks(other) or (touches and (other.first <= held_lock.last or held_lock.type == other.type)):
+                yield Violation(26, f"inode {ino}, kind {kind}: {held_lock} and {other}")
+    for waiter in lock_set.waiters:
+        if not lock_set.blockers(waiter.lock):
             yield Violation(26, f"inode {ino}, kind {kind}: no held lock blocks {waiter}")

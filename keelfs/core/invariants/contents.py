@@ -1,4 +1,4 @@
-"""File contents: I10 to I13, and I15 for the numbers of slices.
+"""Checks file contents: I10 to I13, and I15 for slice numbers.
 
 Chunks are read once, in the order of their files. The slices that they hold are sorted by number (20 bytes each), so that
 owners, inline data and the delete queue can be compared in a single pass.
@@ -18,6 +18,8 @@ from keelfs.core.invariants.sorting import Sorted
 from keelfs.core.invariants.state import ALL, InodeRange, State, Violation, ranges
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent
 
+# A reference from a chunk to a slice is sorted as the number `slice << 96 | ino << 32 | kind`, where `kind` is the slice's size
+# with the inline flag.
 _INLINE = 1 << 31
 _KIND = (1 << 32) - 1
 _INO = (1 << 64) - 1
@@ -27,55 +29,58 @@ _ONE_EXTENT = struct.Struct(">xIIQII")
 
 
 def check(state: State) -> Iterator[Violation]:
-    held = Sorted(state.workspace, 20)
-    yield from state.check("checking contents", partial(_chunks, state, held), state.parts)
-    yield from state.check("checking saved contents", partial(_saved, state, held), state.ranges(keys.VERSION))
-    parts = ranges(record >> 96 for record in held.splits())
-    yield from state.check("checking slices", partial(_slices, state, held), parts)
-    yield from _counters(state, held)
+    references = Sorted(state.workspace, 20)
+    yield from state.check("checking contents", partial(_chunks, state, references), state.parts)
+    yield from state.check("checking saved contents", partial(_saved, state, references), state.ranges(keys.VERSION))
+    parts = ranges(record >> 96 for record in references.splits())
+    yield from state.check("checking slices", partial(_slices, state, references), parts)
+    yield from _counters(state, references)
     for key, _ in state.pairs(keys.CLASS_CHANGE):
         if state.txn.get(keys.slice_class(number := keys.number_at(key, 5))) is None:
             yield Violation(13, f"slice {number} has a change of its storage class, and no class")
 
 
-def _saved(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
-    with held.adding() as add:
+def _saved(state: State, references: Sorted, numbers: range) -> Iterator[Violation]:
+    with references.adding() as add:
         for key, value in state.saved_chunks(numbers):
-            yield from _hold(add, keys.number_at(key), keys.short_at(key, 9), extents.decode(value))
+            yield from _add_references(add, keys.number_at(key), keys.short_at(key, 9), extents.decode(value))
 
 
-def _chunks(state: State, held: Sorted, part: InodeRange) -> Iterator[Violation]:
+def _chunks(state: State, references: Sorted, part: InodeRange) -> Iterator[Violation]:
     table = state.inodes
     allocated = table.allocated[part.rows].tolist()
     covered = [0] * len(allocated)
-    before = (0, -1)  # the last record's file and chunk
-    with held.adding() as add:
+    previous = (0, -1)  # the last record's file and chunk
+    with references.adding() as add:
         for key, value in state.pairs(keys.CHUNK, part.numbers):
             ino, index = _CHUNK_KEY.unpack(key)
             row = table.find(ino)
             is_file = row != NOWHERE and table.mode[row] >> 12 == REGULAR
             if row != NOWHERE:
                 covered[row - part.rows.start] += extents.allocated(index, value)
-            if is_file and (only := _only_slice(value, table.size[row] - index * CHUNK_BYTES)):
-                add(only | ino << 32)
+            if is_file and (reference := _only_slice(value, table.size[row] - index * CHUNK_BYTES)):
+                add(reference | ino << 32)
             else:
                 chunk = extents.decode(value)
                 if not is_file or not chunk:
                     yield Violation(11, f"chunk {index} of {ino} is empty or belongs to no regular file", ino=ino)
                 else:
                     yield from _within(ino, index, chunk, table.size[row])
-                if (run := extents.run_before(value)) and index - run <= (before[1] if before[0] == ino else -1):
+                if (run := extents.run_before(value)) and index - run <= (previous[1] if previous[0] == ino else -1):
                     text = f"chunk {index} of {ino} stands for {run} more, and some of these have extents of their own"
                     yield Violation(11, text)
-                yield from _hold(add, ino, index, chunk)
-            before = (ino, index)
-    for ino, kept, counted in zip(table.number[part.rows], allocated, covered, strict=True):
-        if kept != counted:
-            yield Violation(10, f"inode {ino} has {kept} bytes allocated, its extents take {counted}", ino=ino)
+                yield from _add_references(add, ino, index, chunk)
+            previous = (ino, index)
+    for ino, recorded, recount in zip(table.number[part.rows], allocated, covered, strict=True):
+        if recorded != recount:
+            yield Violation(10, f"inode {ino} has {recorded} bytes allocated, its extents take {recount}", ino=ino)
 
 
 def _only_slice(value: bytes, end_max: int) -> int:
-    """The record, without its inode, of a chunk that has one valid extent with bytes, as most have; 0 for any other."""
+    """Return the slice reference, without the inode, of a chunk that has exactly one valid data extent, and otherwise 0.
+
+    This is a fast path, since most chunks have that form.
+    """
     if len(value) != _ONE_EXTENT.size:
         return 0
     pos, length, number, off, kind = _ONE_EXTENT.unpack(value)
@@ -84,79 +89,80 @@ def _only_slice(value: bytes, end_max: int) -> int:
 
 
 def _within(ino: int, index: int, chunk: list[Extent], size: int) -> Iterator[Violation]:
-    at = 0
-    for one in chunk:
-        if one.pos < at or one.length < 1 or not one.slice or not fits(one, size - index * CHUNK_BYTES):
-            yield Violation(11, f"chunk {index} of {ino}, size {size}: {one}", ino=ino)
-        at = one.pos + one.length
+    previous_end = 0
+    for extent in chunk:
+        if extent.pos < previous_end or extent.length < 1 or not extent.slice or not fits(extent, size - index * CHUNK_BYTES):
+            yield Violation(11, f"chunk {index} of {ino}, size {size}: {extent}", ino=ino)
+        previous_end = extent.pos + extent.length
 
 
-def fits(one: Extent, end_max: int) -> bool:
+def fits(extent: Extent, end_max: int) -> bool:
     """Whether an extent is within its slice and chunk and, if it has bytes, within the file, which ends at `end_max`."""
-    end = one.pos + one.length
-    if one.slice == ZEROS:
-        is_run = not one.off or one.length == CHUNK_BYTES
-        return end <= CHUNK_BYTES and is_run and not one.size and not one.inline
-    return end <= min(CHUNK_BYTES, end_max) and one.off + one.length <= one.size <= CHUNK_BYTES
+    end = extent.pos + extent.length
+    if extent.slice == ZEROS:
+        is_run = not extent.off or extent.length == CHUNK_BYTES
+        return end <= CHUNK_BYTES and is_run and not extent.size and not extent.inline
+    return end <= min(CHUNK_BYTES, end_max) and extent.off + extent.length <= extent.size <= CHUNK_BYTES
 
 
-def _hold(add: Callable[[int], None], ino: int, index: int, chunk: list[Extent]) -> Iterator[Violation]:
+def _add_references(add: Callable[[int], None], ino: int, index: int, chunk: list[Extent]) -> Iterator[Violation]:
     """Record that a chunk owns its slices, each once."""
     kinds: dict[int, int] = {}
-    for one in chunk:
-        kind = one.size | _INLINE if one.inline else one.size
-        if one.slice != ZEROS and kinds.setdefault(one.slice, kind) != kind:
-            yield Violation(12, f"slice {one.slice} has two sizes or kinds in chunk {index} of {ino}", ino=ino)
+    for extent in chunk:
+        kind = extent.size | _INLINE if extent.inline else extent.size
+        if extent.slice != ZEROS and kinds.setdefault(extent.slice, kind) != kind:
+            yield Violation(12, f"slice {extent.slice} has two sizes or kinds in chunk {index} of {ino}", ino=ino)
     for number, kind in kinds.items():
         add(number << 96 | ino << 32 | kind)
 
 
 def _uses(records: Iterator[int]) -> Iterator[tuple[int, int, bool]]:
-    """Yield each slice's first record, how many chunks own it, and whether all give it the same size and kind."""
+    """Yield each slice's first record, how many chunks own it, and whether they all agree on the same size and kind."""
     first = next(records, None)
     if first is None:
         return
-    owners, alike = 1, True
+    owners, is_consistent = 1, True
     for record in records:
         if record >> 96 == first >> 96:
-            owners, alike = owners + 1, alike and record & _KIND == first & _KIND
+            owners, is_consistent = owners + 1, is_consistent and record & _KIND == first & _KIND
         else:
-            yield first, owners, alike
-            first, owners, alike = record, 1, True
-    yield first, owners, alike
+            yield first, owners, is_consistent
+            first, owners, is_consistent = record, 1, True
+    yield first, owners, is_consistent
 
 
-def _slices(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
-    further, queued, inline, digests, classes = kept = [_Numbers(state, prefix, numbers) for prefix in _OF_SLICES]
-    for first, owners, alike in _uses(held.between(numbers.start << 96, numbers.stop << 96)):
+def _slices(state: State, references: Sorted, numbers: range) -> Iterator[Violation]:
+    further, queued, inline, digests, classes = cursors = [_Cursor(state, prefix, numbers) for prefix in _OF_SLICES]
+    for first, owners, is_consistent in _uses(references.between(numbers.start << 96, numbers.stop << 96)):
         number, ino, size, is_inline = first >> 96, first >> 32 & _INO, first & _INLINE - 1, first & _INLINE
         if min(further.number, queued.number, inline.number, digests.number, classes.number) < number:
-            yield from _strays(state, kept, number)
-        if not alike:
+            yield from _strays(state, cursors, number)
+        if not is_consistent:
             yield Violation(12, f"slice {number} of inode {ino} has another size or kind elsewhere", ino=ino)
-        counted = codec.decode_counter(further.take()) if further.number == number else None
-        if owners != 1 + (counted or 0) or counted == 0:
-            yield Violation(12, f"slice {number} has {owners} owners, and beside the first {counted or 0} are counted", ino=ino)
+        stored_count = codec.decode_counter(further.take()) if further.number == number else None
+        if owners != 1 + (stored_count or 0) or stored_count == 0:
+            yield Violation(12, f"slice {number} has {owners} owners, but its count says {1 + (stored_count or 0)}", ino=ino)
         if queued.number == number:
             yield Violation(12, f"slice {number} is in use by inode {ino} and in the delete queue", ino=ino)
-        if digests.number == number and not is_inline:  # those of an inline slice are strays
+        if digests.number == number and not is_inline:  # digests of an inline slice are reported as strays later
             digests.take()
         if classes.number == number and not is_inline:
             classes.take()
-        there = len(inline.take()) if inline.number == number else None
-        if is_inline and there != size:
-            text = f"inline slice {number} of inode {ino}: {size} bytes in use, {'none' if there is None else there} kept"
+        stored_size = len(inline.take()) if inline.number == number else None
+        if is_inline and stored_size != size:
+            amount = "none" if stored_size is None else stored_size
+            yield Violation(13, f"inline slice {number} of inode {ino}: {size} bytes in use, {amount} kept", ino=ino)
+        elif stored_size is not None and not is_inline:
+            text = f"slice {number} of inode {ino} is in objects, and {stored_size} inline bytes are kept"
             yield Violation(13, text, ino=ino)
-        elif there is not None and not is_inline:
-            yield Violation(13, f"slice {number} of inode {ino} is in objects, and {there} inline bytes are kept", ino=ino)
-    yield from _strays(state, kept, numbers.stop)
+    yield from _strays(state, cursors, numbers.stop)
 
 
-def _strays(state: State, kept: list[_Numbers], stop: int) -> Iterator[Violation]:
-    """Pass over the keys of slices below `stop`, which no chunk holds."""
-    further, queued, inline, digests, classes = kept
+def _strays(state: State, cursors: list[_Cursor], stop: int) -> Iterator[Violation]:
+    """Advance the cursors to `stop`, and report the stray keys on the way. No chunk refers to their slices."""
+    further, queued, inline, digests, classes = cursors
     for stray, _ in further.before(stop):
-        yield Violation(12, f"slice {stray} has further owners and none at all")
+        yield Violation(12, f"slice {stray} has an owner count, but no chunk refers to it")
     while queued.number < stop:
         queued.take()
     for stray, data in inline.before(stop):
@@ -168,19 +174,23 @@ def _strays(state: State, kept: list[_Numbers], stop: int) -> Iterator[Violation
             yield Violation(13, f"slice {stray} has a storage class, and no objects")
 
 
-def _counters(state: State, held: Sorted) -> Iterator[Violation]:
-    """Compare with the highest slice number that this cluster assigned, and with the highest origin of a slice."""
-    own, highest = (held.last_below(stop << 96) >> 96 for stop in (1 << ORIGIN_SHIFT, ALL.stop))
+def _counters(state: State, references: Sorted) -> Iterator[Violation]:
+    """Check the counters against the highest slice number that this cluster assigned, and the highest origin."""
+    highest_local, highest = (references.last_below(stop << 96) >> 96 for stop in (1 << ORIGIN_SHIFT, ALL.stop))
     for key, _ in state.pairs(keys.DELETE_QUEUE):
         number = keys.number_at(key)
-        own, highest = own if number >> ORIGIN_SHIFT else max(own, number), max(highest, number)
-    yield from above(state, keys.NEXT_SLICE, own)
+        if not number >> ORIGIN_SHIFT:
+            highest_local = max(highest_local, number)
+        highest = max(highest, number)
+    yield from above(state, keys.NEXT_SLICE, highest_local)
     yield from above(state, keys.NEXT_ORIGIN, highest >> ORIGIN_SHIFT)
 
 
-class _Numbers:
-    """The pairs of a prefix, read in parallel with an ascending sequence of numbers. `number` is that of the next pair; after
-    the last one, it is greater than all."""
+class _Cursor:
+    """A cursor over the keys of one prefix, for a merge join with ascending slice numbers.
+
+    `number` is the number in the current key. At the end, it is greater than any valid number.
+    """
 
     def __init__(self, state: State, prefix: bytes, numbers: range) -> None:
         self._pairs = state.pairs(prefix, numbers)
@@ -188,7 +198,7 @@ class _Numbers:
         self.take()
 
     def take(self) -> bytes:
-        """The value of `number`. Goes on to the next pair."""
+        """Return the current value, and advance to the next key."""
         value, pair = self._value, next(self._pairs, None)
         self.number, self._value = (ALL.stop, b"") if pair is None else (int.from_bytes(pair[0][1:]), pair[1])
         return value

@@ -1,7 +1,7 @@
-"""All inodes of a state in columns: about 70 bytes each, found by number.
+"""A columnar table of all inodes of a state, which takes about 70 bytes per inode.
 
-A row is an inode's position in the order of numbers. Rules read the columns. Data that few inodes have (attributes, ACLs) is
-not here, only a flag for it (`has_rare`).
+An inode's row is its position in the order of inode numbers. The rules read the columns directly. Fields that few inodes use
+(attributes, ACLs) are left out; `has_rare` says whether any inode has them.
 """
 
 from __future__ import annotations
@@ -40,23 +40,26 @@ class InodeTable:
         self.junctions: list[int] = []
         self.has_rare = False
         self._rows = rows
-        self._missing = 0  # numbers below the last one that was found
+        self._row_offset = 0  # inode number minus row, from the last successful search
 
     def __len__(self) -> int:
         return self._rows
 
     def write(self, row: int, inodes: Sequence[Inode]) -> None:
         """Fill the rows from `row` on."""
-        of = dict(zip(Inode._fields, zip(*inodes, strict=True), strict=True))
-        rare = zip(of["xattr_list"], of["attribute_bytes"], of["acl"], of["default_acl"], strict=True)
+        by_field = dict(zip(Inode._fields, zip(*inodes, strict=True), strict=True))
+        rare = zip(by_field["xattr_list"], by_field["attribute_bytes"], by_field["acl"], by_field["default_acl"], strict=True)
         for column, values in (
-            (self.number, of["ino"]),
-            *[(getattr(self, name), of[name]) for name in _COPIED],
+            (self.number, by_field["ino"]),
+            *[(getattr(self, name), by_field[name]) for name in _COPIED],
             (self.charged, map(bytes_of, inodes)),
-            (self._type, [mode >> 12 for mode in of["mode"]]),
+            (self._type, [mode >> 12 for mode in by_field["mode"]]),
             (self._is_rare, map(any, rare)),
-            (self._marks, [_OF_TRASH if flags & TRASH else _JUNCTION if flags & JUNCTION else 0 for flags in of["flags"]]),
-            (self.is_trashed, [bool(flags & TRASHED) for flags in of["flags"]]),
+            (
+                self._marks,
+                [_OF_TRASH if flags & TRASH else _JUNCTION if flags & JUNCTION else 0 for flags in by_field["flags"]],
+            ),
+            (self.is_trashed, [bool(flags & TRASHED) for flags in by_field["flags"]]),
         ):
             column[row : row + len(inodes)] = array(column.format, values)
 
@@ -66,22 +69,22 @@ class InodeTable:
         self.has_rare = next(rows_with(self._is_rare, 1), None) is not None
 
     def rows_of(self, kind: int) -> Iterator[int]:
-        """The rows of one type."""
+        """Yield the rows of all inodes of one file type."""
         return rows_with(self._type, kind)
 
     def find(self, ino: int) -> int:
-        """The row of an inode; NOWHERE if it does not exist."""
-        row = ino - self._missing  # inodes that are looked up in turn mostly have no gap between them
+        """Return the row of an inode, or NOWHERE if it does not exist."""
+        row = ino - self._row_offset  # successive lookups usually have no gap in the numbers between them
         if 0 <= row < self._rows and self.number[row] == ino:
             return row
         row = bisect_left(self.number, ino)
         if row == self._rows or self.number[row] != ino:
             return NOWHERE
-        self._missing = ino - row
+        self._row_offset = ino - row
         return row
 
     def first_from(self, ino: int) -> int:
-        """The row of the first inode with this number or a higher one; the table's length if there is none."""
+        """Return the row of the first inode whose number is at least `ino`, or the table's length if there is none."""
         return bisect_left(self.number, ino)
 
     def type(self, row: int) -> int:
@@ -93,5 +96,5 @@ class InodeTable:
 
 
 def rows_with(column: memoryview, value: int) -> Iterator[int]:
-    """The rows in which a column of bytes has this value. Much faster than a loop."""
-    return (found.start() for found in re.finditer(re.escape(bytes([value])), column))
+    """Yield the rows in which a column of bytes has this value. Much faster than a loop."""
+    return (match.start() for match in re.finditer(re.escape(bytes([value])), column))

@@ -1,8 +1,8 @@
-"""Names, directories and link counts: I2 to I9.
+"""Checks names, directories and link counts: I2 to I9.
 
 The entries are read once, in the order of their directories. The names of each inode are counted, and at the end the counts are
-compared with the inodes. A directory's part counts only the names of inodes that have it as their parent, so no two parts write
-one cell. The other names are sorted, and counted afterwards.
+compared with the inodes. Ranges of directories are processed in parallel. Each range counts only the names of inodes whose
+`parent` is in it, so no two ranges write the same cell. All other names are sorted, and counted afterwards.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ _HIGH = 64
 
 
 class _Names:
-    """The names of each inode, by row; for inodes with several names, also the directories of these."""
+    """The recounted names and subdirectories of each inode, by row, and the directories of hard-linked files."""
 
     def __init__(self, state: State) -> None:
         self.count, self.subdirs = (state.workspace.column("I", len(state.inodes)) for _ in range(2))
         self.links = Sorted(state.workspace, 16)
-        self.misplaced = Sorted(state.workspace, 8)  # rows of inodes that have another parent
+        self.misplaced = Sorted(state.workspace, 8)  # rows of inodes whose `parent` is not the directory of their name
 
 
 def check(state: State) -> Iterator[Violation]:
@@ -38,7 +38,7 @@ def check(state: State) -> Iterator[Violation]:
         names.count[row] += 1
     for clone in state.clones:
         if (row := state.inodes.find(clone.first)) != NOWHERE and state.inodes.mode[row] >> 12 != DIRECTORY:
-            names.count[row] += 1  # its key serves as its name
+            names.count[row] += 1  # the CLONE key counts as the name of an unfinished clone
     yield from _listings(state)
     yield from state.check("checking link counts", partial(_files, state, names), state.parts)
     yield from _directories(state, names)
@@ -50,25 +50,25 @@ def _entries(state: State, names: _Names, directories: range) -> Iterator[Violat
     table = state.inodes
     with names.links.adding() as add_link, names.misplaced.adding() as add_misplaced:
         for parent, entries in state.directories(directories):
-            above = table.find(parent)
-            is_living = table.is_living_directory(above)
+            parent_row = table.find(parent)
+            is_living = table.is_living_directory(parent_row)
             for key, value in entries:
                 name, (ino, kind, cookie) = key[9:], codec.decode_dentry(value)
                 row = table.find(ino)
                 if not is_living:
-                    yield Violation(2, f"entry {name!r} is in {parent}, which is no living directory", ino=parent)
+                    yield Violation(2, f"entry {name!r} is in {parent}, which is not an existing directory", ino=parent)
                 elif row == NOWHERE:
                     yield Violation(2, f"entry {name!r} of {parent} names inode {ino}, which is missing", ino=parent)
-                elif table.mode[row] >> 12 != kind or table.volume[row] != table.volume[above]:
+                elif table.mode[row] >> 12 != kind or table.volume[row] != table.volume[parent_row]:
                     yield Violation(2, f"entry {name!r} of {parent} differs from inode {ino} in type or volume", ino=ino)
                 if state.get(keys.listing(parent, cookie)) != codec.encode_listing(ino, kind, name):
                     yield Violation(5, f"entry {name!r} of {parent} is not listed under cookie {cookie}", ino=parent)
-                if above != NOWHERE:
-                    if not FIRST_COOKIE <= cookie < table.next_cookie[above]:
-                        text = f"directory {parent} has cookie {cookie} and would give {table.next_cookie[above]} next"
+                if parent_row != NOWHERE:
+                    if not FIRST_COOKIE <= cookie < table.next_cookie[parent_row]:
+                        text = f"directory {parent} has cookie {cookie} but its next cookie is {table.next_cookie[parent_row]}"
                         yield Violation(9, text, ino=parent)
                     if kind == DIRECTORY:
-                        names.subdirs[above] += 1
+                        names.subdirs[parent_row] += 1
                 if row == NOWHERE:
                     continue
                 if table.nlink[row] > 1 and table.mode[row] >> 12 != DIRECTORY:
@@ -90,7 +90,7 @@ def _listings(state: State) -> Iterator[Violation]:
         ino, kind, name = codec.decode_listing(value)
         entry = state.get(keys.dentry(parent, name))
         if entry is None or codec.decode_dentry(entry) != (ino, kind, cookie):
-            yield Violation(5, f"cookie {cookie} of {parent} lists {name!r}, which is no entry", ino=parent)
+            yield Violation(5, f"cookie {cookie} of {parent} lists {name!r}, which has no matching entry", ino=parent)
 
 
 def _files(state: State, names: _Names, part: InodeRange) -> Iterator[Violation]:
@@ -103,7 +103,8 @@ def _files(state: State, names: _Names, part: InodeRange) -> Iterator[Violation]
             if nlink > 1 and parent:
                 yield Violation(7, f"inode {ino} has {nlink} names and parent {parent}", ino=ino)
         if (nlink == 0) != (ino in state.orphans):
-            yield Violation(8, f"inode {ino} has nlink {nlink} and is {'an' if ino in state.orphans else 'no'} orphan", ino=ino)
+            status = "an orphan" if ino in state.orphans else "not an orphan"
+            yield Violation(8, f"inode {ino} has nlink {nlink} and is {status}", ino=ino)
         if not nlink and parent:
             yield Violation(8, f"orphan {ino} has parent {parent}", ino=ino)
 
@@ -111,64 +112,67 @@ def _files(state: State, names: _Names, part: InodeRange) -> Iterator[Violation]
 def _directories(state: State, names: _Names) -> Iterator[Violation]:
     table = state.inodes
     roots = state.unnamed_tops
-    reached = state.workspace.column("B", len(table))
+    visited = state.workspace.column("B", len(table))
     for row in table.rows_of(DIRECTORY):
         ino, count, subdirs, parent = table.number[row], names.count[row], names.subdirs[row], table.parent[row]
-        removed = ino in state.orphans
-        if table.nlink[row] != (0 if removed else 2 + subdirs):
+        is_removed = ino in state.orphans
+        if table.nlink[row] != (0 if is_removed else 2 + subdirs):
             yield Violation(4, f"directory {ino} has nlink {table.nlink[row]} and {subdirs} subdirectories", ino=ino)
-        named = ino not in roots and not removed
-        if count != int(named):
+        needs_name = ino not in roots and not is_removed
+        if count != int(needs_name):
             yield Violation(6, f"directory {ino} has {count} names", ino=ino)
-        if bool(parent) != named:
+        if bool(parent) != needs_name:
             yield Violation(6, f"directory {ino} has parent {parent}", ino=ino)
-        if (text := _way_up(state, row, reached)) is not None:
+        if (text := _ancestor_error(state, row, visited)) is not None:
             yield Violation(6, text)
 
 
-def _way_up(state: State, row: int, reached: memoryview) -> str | None:
-    """An error in the ancestors of a directory that was not reported yet. `reached` marks the directories already checked."""
+def _ancestor_error(state: State, row: int, visited: memoryview) -> str | None:
+    """Walk up from a directory, and describe a cycle or an invalid parent if there is one.
+
+    `visited` marks the directories that were already checked, so that each error is reported once.
+    """
     table = state.inodes
-    way = []
-    while not reached[row]:
-        reached[row] = 1
-        way.append(row)
+    path = []
+    while not visited[row]:
+        visited[row] = 1
+        path.append(row)
         parent = table.parent[row]
         if not parent:
             return None
-        above = table.find(parent)
-        if above == NOWHERE or table.mode[above] >> 12 != DIRECTORY:
-            return f"directory {table.number[row]} is in {parent}, which is no directory"
-        row = above
-    if row in way:
+        parent_row = table.find(parent)
+        if parent_row == NOWHERE or table.mode[parent_row] >> 12 != DIRECTORY:
+            return f"directory {table.number[row]} is in {parent}, which is not a directory"
+        row = parent_row
+    if row in path:
         return f"directory {table.number[row]} is its own ancestor"
     return None
 
 
 def _links(state: State, names: _Names) -> Iterator[Violation]:
-    """Check the counts by directory of files with several names. Both are in order."""
-    kept = state.pairs(keys.LINK)
-    held = next(kept, None)
+    """Compare the link keys of hard-linked files with the recounted names, by merging the two sorted sequences."""
+    link_pairs = state.pairs(keys.LINK)
+    pair = next(link_pairs, None)
     for record, group in groupby(names.links):
         key = keys.link(record >> _HIGH, record & (1 << _HIGH) - 1)
-        while held is not None and held[0] < key:
-            yield _stray(held[0])
-            held = next(kept, None)
-        counted, there = sum(1 for _ in group), 0
-        if held is not None and held[0] == key:
-            there, held = codec.decode_names(held[1]).number, next(kept, None)
-        if there != counted:
+        while pair is not None and pair[0] < key:
+            yield _stray(pair[0])
+            pair = next(link_pairs, None)
+        recount, recorded = sum(1 for _ in group), 0
+        if pair is not None and pair[0] == key:
+            recorded, pair = codec.decode_names(pair[1]).number, next(link_pairs, None)
+        if recorded != recount:
             ino, parent = keys.number_at(key), keys.number_at(key, 9)
-            yield Violation(7, f"inode {ino} has {counted} names in {parent}, {there} are kept", ino=ino)
-    while held is not None:
-        yield _stray(held[0])
-        held = next(kept, None)
+            yield Violation(7, f"inode {ino} has {recount} names in {parent}, but {recorded} are recorded", ino=ino)
+    while pair is not None:
+        yield _stray(pair[0])
+        pair = next(link_pairs, None)
 
 
 def _stray(key: bytes) -> Violation:
     return Violation(
         7,
-        f"names of inode {keys.number_at(key)} in {keys.number_at(key, 9)} are kept and there is no need",
+        f"inode {keys.number_at(key)} has a stray link record for directory {keys.number_at(key, 9)}",
         ino=keys.number_at(key),
     )
 

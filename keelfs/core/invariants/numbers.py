@@ -1,4 +1,4 @@
-"""Counters and allocated numbers: I15, I17 and I36. No number is assigned twice."""
+"""Checks counters and allocations, so that no number is assigned twice: I15, I17 and I36."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from keelfs.core.invariants.state import State, Violation
 def check(state: State) -> Iterator[Violation]:
     table = state.inodes
     allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.INODE_ALLOCATION)}
-    spans = sorted(one for ranges in allocations.values() for one in ranges)
+    spans = sorted(span for ranges in allocations.values() for span in ranges)
     loads = [codec.decode_load(value) for _, value in state.pairs(keys.LOAD)]
-    kept = max((load.first_ino + load.nodes_max - 1 for load in loads), default=0)
-    kept = max(kept, max((keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)), default=0))
-    highest = max(table.number[-1] if table else 0, spans[-1][1] if spans else 0, kept)
+    highest_reserved = max((load.first_ino + load.nodes_max - 1 for load in loads), default=0)
+    highest_reserved = max(highest_reserved, max((keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)), default=0))
+    highest = max(table.number[-1] if table else 0, spans[-1][1] if spans else 0, highest_reserved)
     yield from above(state, keys.NEXT_INO, highest)
     yield from above(state, keys.NEXT_SESSION, max(state.sessions, default=0))
     yield from above(state, keys.NEXT_VOLUME, max(state.volumes, default=0))
@@ -32,9 +32,9 @@ def check(state: State) -> Iterator[Violation]:
 def above(state: State, key: bytes, highest: int) -> Iterator[Violation]:
     """Check that the counter is above the highest assigned number (0: none)."""
     value = state.get(key)
-    following = keys.FIRST_NUMBER[key] if value is None else codec.decode_counter(value)
-    if highest >= following:
-        yield Violation(15, f"counter {key!r} would give {following}, {highest} is in use")
+    next_number = keys.FIRST_NUMBER[key] if value is None else codec.decode_counter(value)
+    if highest >= next_number:
+        yield Violation(15, f"counter {key!r} would assign {next_number}, but {highest} is in use")
 
 
 def _inode_allocations(
@@ -50,19 +50,19 @@ def _inode_allocations(
         for first, last in ranges:
             row = table.first_from(first)
             if first > last or (row < len(table) and table.number[row] <= last):
-                yield Violation(17, f"inode numbers {first}..{last} are allocated and in use, or none")
+                yield Violation(17, f"inode numbers {first}..{last} are allocated, but the range is empty or in use")
 
 
 def _slice_allocations(state: State) -> Iterator[Violation]:
     allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.SLICE_ALLOCATION)}
-    spans = sorted(one for ranges in allocations.values() for one in ranges)
+    spans = sorted(span for ranges in allocations.values() for span in ranges)
     yield from above(state, keys.NEXT_SLICE, spans[-1][1] if spans else 0)
     for before, after in pairwise(spans):
         if before[1] >= after[0]:
             yield Violation(36, f"slice numbers {before} and {after} are allocated twice")
     for number, ranges in allocations.items():
         if (number and number not in state.sessions) or not ranges:
-            yield Violation(36, f"session {number} has an allocation of slice numbers {ranges} and is not open, or needs none")
+            yield Violation(36, f"session {number} has the slice allocation {ranges}, but is not open, or the list is empty")
         if ranges != sorted(ranges) or any(first > last for first, last in ranges):
             yield Violation(36, f"the slice numbers of session {number} are not in order: {ranges}")
     for key, page in state.pairs(keys.SLICE_USES):

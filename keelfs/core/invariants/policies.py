@@ -1,4 +1,4 @@
-"""Policies: I61."""
+"""Checks policies and their index: I61."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from keelfs.core.lifecycle import rules
 
 
 def check(state: State) -> Iterator[Violation]:
-    listed = dict(state.pairs(keys.POLICY))
+    index = dict(state.pairs(keys.POLICY))
     for ino, text in texts(state).items():
-        if listed.pop(key_of(state, ino), None) is None or not is_valid(text):
-            yield Violation(61, f"the policy of inode {ino} is not a valid one of a listed directory", ino=ino)
-    for key in listed:
+        if index.pop(key_of(state, ino), None) is None or not is_valid(text):
+            yield Violation(61, f"the policy of inode {ino} is invalid, or does not belong to a listed directory", ino=ino)
+    for key in index:
         yield Violation(61, f"the list of policies has inode {keys.number_at(key, 5)}, which has none")
 
 
 def texts(state: State) -> dict[int, bytes]:
-    """The policy of each inode with the attribute."""
+    """Return the policy text of each inode that has one, by inode number."""
     return {keys.number_at(key): value for key, value in state.pairs(keys.XATTR) if key[9:] == xattrs.POLICY}
 
 
 def key_of(state: State, ino: int) -> bytes:
-    """The key that lists an inode. Empty if it is no directory."""
+    """Return an inode's key in the policy index, or b"" if it is not a directory."""
     value = state.get(keys.inode(ino))
     return keys.policy(inode.volume, ino) if value is not None and (inode := codec.decode_inode(ino, value)).is_dir else b""
 

@@ -1,4 +1,7 @@
-"""Receipts: I63. They refer to nothing, and their counts are only limits, so it is enough that they will expire."""
+"""Checks receipts: I63.
+
+Receipts refer to no other records, and their counts only enforce limits, so it is enough to check that they will expire.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ def check(state: State) -> Iterator[Violation]:
 
 
 def stray_keys(state: State) -> Iterator[bytes]:
-    """The keys whose volume does not exist, or whose generation has not begun."""
+    """Yield the keys whose volume does not exist, or whose generation has not begun."""
     newest: dict[int, int] = {}
     for key, value in state.pairs(keys.RECEIPT_GENERATION):
         if (volume := keys.short_at(key, 1)) in state.volumes:

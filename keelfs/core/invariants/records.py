@@ -1,4 +1,4 @@
-"""Decodes every kind of key and value: what a state may contain at all (I1).
+"""Validates and decodes every kind of key and value that a state may contain (I1).
 
 The table lists the key length and the decoder for each prefix. The new values of a repair are also checked against it before
 they may enter the log.
@@ -31,7 +31,10 @@ _U64: Final = 8
 
 
 class RecordKind(NamedTuple):
-    """The form of one kind of key: its `shortest` and `longest` length without the prefix. `read` raises CorruptState."""
+    """The valid form of one kind of record.
+
+    `shortest` and `longest` bound the key's length without the prefix. `read` decodes the value, or raises CorruptState.
+    """
 
     shortest: int
     longest: int
@@ -39,7 +42,7 @@ class RecordKind(NamedTuple):
 
 
 def require(key: bytes, value: bytes) -> object:
-    """The decoded value. CorruptState if the key is of an unknown kind, or the key or value is invalid."""
+    """Decode a value. Raises CorruptState if the key is of an unknown kind, or the key or value is invalid."""
     kind = KINDS.get(key[:1])
     if kind is None:
         raise CorruptState("no such prefix")
@@ -70,7 +73,7 @@ def _trash(key: bytes, value: bytes) -> object:
     return codec.decode_ranges(value) if keys.number_at(key, 5) else codec.decode_trash(value)
 
 
-def _about(key: bytes, value: bytes) -> object:
+def _meta(key: bytes, value: bytes) -> object:
     if key == keys.MIRROR:
         return mirror.decode(value)
     if key == keys.BACKUPS:
@@ -90,14 +93,15 @@ def _move(key: bytes, value: bytes) -> object:
 
 
 def _version(key: bytes, value: bytes) -> object:
-    saved, (original, _) = history.decode_saved(value), keys.of_version(key)
+    saved = history.decode_saved(value)
+    original, _ = keys.of_version(key)
     if original[0] not in history.KINDS:
         raise CorruptState("a version of a key that snapshots do not keep")
     return None if saved.value is None else require(original, saved.value)
 
 
 def _plain(longest: int) -> Callable[[bytes, bytes], object]:
-    """A reader for values that are the user's own bytes, which checks only their length."""
+    """Return a reader for values that are the user's own bytes, which checks only their length."""
 
     def read(_key: bytes, value: bytes) -> object:
         if len(value) > longest:
@@ -144,7 +148,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.ACL: _exactly(_U64, _value(codec.decode_acl)),
     keys.ACL_NUMBER: _exactly(_DIGEST_BYTES, _value(codec.decode_counter)),
     keys.COUNTER: _exactly(1, _value(codec.decode_counter)),
-    keys.META: RecordKind(1, _VOLUME_NAME_MAX, _about),
+    keys.META: RecordKind(1, _VOLUME_NAME_MAX, _meta),
     keys.LOCKS: _exactly(_U64 + 1, _value(locks.decode)),
     keys.LOCKED_BY: _exactly(2 * _U64 + 1, _mark),
     keys.LOCK_COUNT: _exactly(_U64, _value(codec.decode_counter)),

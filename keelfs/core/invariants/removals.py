@@ -1,4 +1,4 @@
-"""Removal records, budgets and their queues: I48. They follow from the inodes and from each other."""
+"""Checks removal records, budgets and their queues against the inodes and each other: I48."""
 
 from __future__ import annotations
 
@@ -17,66 +17,70 @@ from keelfs.core.space.budgets import Budget, Stage
 
 
 class Differences(NamedTuple):
-    """A recount's result. `values`: what wrong keys must hold (None: nothing). `flagged`: TRASHED, but no sound record."""
+    """The differences between the state and a recount.
+
+    `values` maps each wrong key to its correct value, or to None if it should not exist. `flagged` holds the inodes that have
+    the TRASHED flag but no valid removal record.
+    """
 
     values: dict[bytes, bytes | None]
     flagged: set[int]
 
 
 def check(state: State) -> Iterator[Violation]:
-    found = differences(state)
-    for ino in sorted(found.flagged):
+    mismatches = differences(state)
+    for ino in sorted(mismatches.flagged):
         yield Violation(48, f"inode {ino} is marked as an entry of the trash, and is not recorded as one", ino=ino)
-    for key, value in found.values.items():
+    for key, value in mismatches.values.items():
         yield Violation(48, f"the record {key.hex()} of removed inodes is {state.get(key)!r}, a recount gives {value!r}")
 
 
 def differences(state: State) -> Differences:
-    wrong: dict[bytes, bytes | None] = {}
+    corrections: dict[bytes, bytes | None] = {}
     queues = _Queues(state)
     sums = {}
     for volume in state.volumes:
         if value := state.get(keys.budget(keys.ledger(volume))):
             sums[keys.ledger(volume)] = Budget(volume, turns=budgets.decode_budget(value).turns)
     for key, value in state.pairs(keys.REMOVAL):
-        ino, one = keys.number_at(key), budgets.decode_removal(value)
+        ino, removal = keys.number_at(key), budgets.decode_removal(value)
         inode = _inode(state, ino)
-        if inode is None or not _fits(state, inode, one) or not queues.accept(ino, one):
-            wrong[key] = None
+        if inode is None or not _matches_inode(state, inode, removal) or not queues.accept(ino, removal):
+            corrections[key] = None
             continue
-        if (weight := _weight(state, inode)) != one.weight:
-            wrong[key] = budgets.encode_removal(one._replace(weight=weight))
-        for account in one.payers:
-            budget = sums.get(account, Budget(one.volume)).plus(one.stage, weight)
-            sums[account] = budget._replace(turns=max(budget.turns, one.turn)) if account[:1] == keys.LEDGER else budget
+        if (weight := _weight(state, inode)) != removal.weight:
+            corrections[key] = budgets.encode_removal(removal._replace(weight=weight))
+        for account in removal.payers:
+            budget = sums.get(account, Budget(removal.volume)).plus(removal.stage, weight)
+            sums[account] = budget._replace(turns=max(budget.turns, removal.turn)) if account[:1] == keys.LEDGER else budget
     for _, value in state.pairs(keys.SNAPSHOT):
         snapshot = catalog.decode(value)
         if space := state.get(keys.snapshot_space(snapshot.volume, snapshot.number)):
             for account in map(keys.tree, snapshot.payers):
                 sums[account] = sums.get(account, Budget(snapshot.volume)).plus_saved(catalog.decode_space(space))
-    counted = {keys.budget(account): budgets.encode_budget(one) for account, one in sums.items() if not one.is_void}
+    expected = {keys.budget(account): budgets.encode_budget(total) for account, total in sums.items() if not total.is_void}
     for key, value in state.pairs(keys.BUDGET):
-        if (right := counted.pop(key, None)) != value:
-            wrong[key] = right
+        if (expected_value := expected.pop(key, None)) != value:
+            corrections[key] = expected_value
     flagged = {state.inodes.number[row] for row in rows_with(state.inodes.is_trashed, 1) if not queues.is_accepted[row]}
-    return Differences({**wrong, **counted, **dict.fromkeys(queues.strays()), **queues.missing}, flagged)
+    return Differences({**corrections, **expected, **dict.fromkeys(queues.strays()), **queues.missing}, flagged)
 
 
 class _Queues:
-    """Compares the queues with the records. A trash may have millions of files, so memory holds only what is wrong."""
+    """Compares the queues with the records. A trash may have millions of files, so only errors are kept in memory."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self.is_accepted = state.workspace.column("B", len(state.inodes))
         self.missing: dict[bytes, bytes] = {}
 
-    def accept(self, ino: int, one: budgets.Removal) -> bool:
+    def accept(self, ino: int, removal: budgets.Removal) -> bool:
         """Check the record's queue entries. Return False if another record has the same position."""
-        queued, value = _queued(one), codec.encode_counter(ino)
-        if queued and self._is_expected(queued[0]):
+        queue_keys, value = _queue_keys(removal), codec.encode_counter(ino)
+        if queue_keys and self._is_expected(queue_keys[0]):
             return False
         self.is_accepted[self._state.inodes.find(ino)] = 1
-        for key in queued:
+        for key in queue_keys:
             if self._state.get(key) == value:
                 self.missing.pop(key, None)
             else:
@@ -92,11 +96,11 @@ class _Queues:
             return key in self.missing
         row = state.inodes.find(ino := codec.decode_counter(value))
         record = state.get(keys.removal(ino)) if row != NOWHERE and self.is_accepted[row] else None
-        return record is not None and key in _queued(budgets.decode_removal(record))
+        return record is not None and key in _queue_keys(budgets.decode_removal(record))
 
 
-def _queued(one: budgets.Removal) -> list[bytes]:
-    return [keys.queued(account, one.turn) for account in one.payers if one.stage is Stage.KEPT]
+def _queue_keys(removal: budgets.Removal) -> list[bytes]:
+    return [keys.queued(account, removal.turn) for account in removal.payers if removal.stage is Stage.KEPT]
 
 
 def _inode(state: State, ino: int) -> Inode | None:
@@ -104,20 +108,20 @@ def _inode(state: State, ino: int) -> Inode | None:
     return None if value is None else codec.decode_inode(ino, value)
 
 
-def _fits(state: State, inode: Inode, one: budgets.Removal) -> bool:
-    if inode.volume != one.volume or bool(inode.flags & TRASHED) != (one.stage is Stage.KEPT):
+def _matches_inode(state: State, inode: Inode, removal: budgets.Removal) -> bool:
+    if inode.volume != removal.volume or bool(inode.flags & TRASHED) != (removal.stage is Stage.KEPT):
         return False
-    if one.stage is Stage.ORPHAN:
+    if removal.stage is Stage.ORPHAN:
         return not inode.nlink
-    if one.stage is Stage.LEAVING:
+    if removal.stage is Stage.LEAVING:
         return inode.ino in state.detached or not inode.nlink
-    place, entry = _inode(state, inode.parent), state.get(keys.listing(inode.parent, one.cookie))
-    in_trash = place is not None and place.flags & (TRASH | IMMUTABLE) == TRASH
+    parent, entry = _inode(state, inode.parent), state.get(keys.listing(inode.parent, removal.cookie))
+    in_trash = parent is not None and parent.flags & (TRASH | IMMUTABLE) == TRASH
     return in_trash and entry is not None and codec.decode_listing(entry)[0] == inode.ino
 
 
 def _weight(state: State, inode: Inode) -> Usage:
     value = state.get(keys.tree(inode.ino))
-    below = None if value is None else codec.decode_account(value)
+    account = None if value is None else codec.decode_account(value)
     size = cost_of(inode).bytes
-    return Usage(size, 1) if below is None else Usage(size + below.bytes, 1 + below.files + below.dirs)
+    return Usage(size, 1) if account is None else Usage(size + account.bytes, 1 + account.files + account.dirs)

@@ -15,7 +15,7 @@ from keelfs.core.invariants.workspace import Workspace
 
 
 class Sorted:
-    """Numbers in sorted order: add all, then read them as often as needed. `width`: bytes of the largest."""
+    """A sorted collection of numbers of up to `width` bytes. Add all of them first, then read them as often as needed."""
 
     def __init__(self, workspace: Workspace, width: int) -> None:
         self._width = width
@@ -24,7 +24,7 @@ class Sorted:
 
     @contextmanager
     def adding(self) -> Iterator[Callable[[int], None]]:
-        """A function that adds a record. Each part of the work needs its own."""
+        """Provide a function that adds a record. Each parallel part of the work needs its own."""
         records: list[int] = []
 
         def add(record: int) -> None:
@@ -40,26 +40,26 @@ class Sorted:
         return self.between(0, 1 << 8 * self._width)
 
     def between(self, first: int, stop: int) -> Iterator[int]:
-        """The records from `first` on, and below `stop`."""
-        found = [(run, places) for run in self._runs if (places := self._places(run, first, stop))]
-        return merge(*[self._read(run, places) for run, places in found])
+        """Yield the records with first <= record < stop, in order."""
+        ranges = [(run, offsets) for run in self._runs if (offsets := self._offsets(run, first, stop))]
+        return merge(*[self._read(run, offsets) for run, offsets in ranges])
 
     def count(self, first: int, stop: int) -> int:
-        """How many records `between` has."""
-        return sum([len(self._places(run, first, stop)) for run in self._runs])
+        """Count the records with first <= record < stop."""
+        return sum([len(self._offsets(run, first, stop)) for run in self._runs])
 
     def last_below(self, stop: int) -> int:
-        """The highest record below `stop`; 0 if there is none."""
-        return max([record for run in self._runs for record in self._read(run, self._places(run, 0, stop)[-1:])], default=0)
+        """Return the highest record below `stop`, or 0 if there is none."""
+        return max([record for run in self._runs for record in self._read(run, self._offsets(run, 0, stop)[-1:])], default=0)
 
     def splits(self) -> list[int]:
-        """Ascending records that divide all into parts of about a run's length."""
-        every = min(self._run_records, 64)
-        step = self._run_records // every * self._width
+        """Return ascending split points that divide the records into parts of about one run's length."""
+        samples_per_run = min(self._run_records, 64)
+        step = self._run_records // samples_per_run * self._width
         samples = sorted(
             [record for run in self._runs for record in self._read(run, range(step - self._width, len(run), step))]
         )
-        return samples[every::every]
+        return samples[samples_per_run::samples_per_run]
 
     def _pack(self, records: list[int]) -> None:
         records.sort()
@@ -67,16 +67,17 @@ class Sorted:
         self._runs.append(memoryview(b"".join([record.to_bytes(width) for record in records])))
         records.clear()
 
-    def _places(self, run: memoryview, first: int, stop: int) -> range:
-        places = range(0, len(run), self._width)
+    def _offsets(self, run: memoryview, first: int, stop: int) -> range:
+        offsets = range(0, len(run), self._width)
 
-        def record(at: int) -> int:
-            return int.from_bytes(run[at : at + self._width])
+        def record(offset: int) -> int:
+            return int.from_bytes(run[offset : offset + self._width])
 
-        if record(places[-1]) < first or record(0) >= stop:  # most runs; a search would read more of their pages
+        # Most runs are out of range, and bisecting them would read more of their pages.
+        if record(offsets[-1]) < first or record(0) >= stop:
             return range(0)
-        return places[bisect_left(places, first, key=record) : bisect_left(places, stop, key=record)]
+        return offsets[bisect_left(offsets, first, key=record) : bisect_left(offsets, stop, key=record)]
 
-    def _read(self, run: memoryview, places: range) -> Iterator[int]:
+    def _read(self, run: memoryview, offsets: range) -> Iterator[int]:
         width, number = self._width, int.from_bytes
-        return (number(run[at : at + width]) for at in places)
+        return (number(run[offset : offset + width]) for offset in offsets)

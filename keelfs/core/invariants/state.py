@@ -1,8 +1,8 @@
 """A consistent view of all metadata for the rules: streams in key order, and data that several rules look up.
 
 One pass at the start decodes everything. Values that cannot be decoded are `damage` (I1), and the rules do not see them. The
-workspace holds the inodes in columns, and memory what is few: volumes, sessions, orphans. Rules read everything else again
-when they need it. Those that read every file divide their work by ranges of numbers.
+inodes are held in columns in the workspace, and the small tables (volumes, sessions, orphans) in memory. Rules read everything
+else again when they need it. Rules that read every file divide their work by ranges of inode numbers.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ _P = TypeVar("_P")
 ALL: Final = range(1 << 64)
 #: Keys that start with 0 are the store's own.
 _PREFIXES: Final = [bytes([number]) for number in range(1, 256)]
-#: Greater than the rest of any key.
+#: A suffix that sorts after the remainder of any key.
 _END: Final = b"\xff" * 300
 _BATCH: Final = 1024
 
 
 class Violation(NamedTuple):
-    """A broken invariant, by its `number` in docs/internals/invariants.md. `ino` or `volume`: what it concerns, if known."""
+    """A violation of the invariant `number` in docs/internals/invariants.md, with the affected `ino` or `volume` if known."""
 
     number: int
     text: str
@@ -45,7 +45,7 @@ class Violation(NamedTuple):
 
 
 class InodeRange(NamedTuple):
-    """Adjacent inodes: their rows, and their numbers. Every number is in one part, also if no inode has it."""
+    """A range of adjacent inodes, as rows and as inode numbers. Together, the ranges cover all numbers, even unused ones."""
 
     rows: slice
     numbers: range
@@ -68,11 +68,14 @@ class State:
         self._decode_all()
         self.inodes = InodeTable(self.workspace, self.count[keys.INODE])
         step = self.workspace.part_keys
-        self.parts = [InodeRange(slice(at * step, (at + 1) * step), one) for at, one in enumerate(self.ranges(keys.INODE))]
+        self.parts = [
+            InodeRange(slice(index * step, (index + 1) * step), numbers)
+            for index, numbers in enumerate(self.ranges(keys.INODE))
+        ]
         self.run("reading inodes", self._fill, self.parts)
         self.inodes.finish()
         self.orphans = {keys.number_at(key) for key, _ in self.pairs(keys.ORPHAN)}
-        #: Tops of trees that are being removed.
+        #: The roots of the trees that are being removed.
         self.detached = {number for key, _ in self.pairs(keys.TRASH) if (number := keys.number_at(key, 5))}
         self.clones = [codec.decode_clone(value) for _, value in self.pairs(keys.CLONE)]
         self.volumes: dict[int, Volume] = {
@@ -84,53 +87,52 @@ class State:
 
     @property
     def unnamed_tops(self) -> set[int]:
-        """Inodes that exist without an entry: roots, and the tops of trees that are being removed and of copies without a
-        name."""
+        """The inodes that need no entry: the roots of volumes, of trees that are being removed, and of unfinished clones."""
         return {volume.root for volume in self.volumes.values()} | self.detached | {clone.first for clone in self.clones}
 
     def volume_of(self, violation: Violation) -> int:
-        """The volume that a violation concerns; 0 if it may concern all."""
+        """Return the volume that a violation affects, or 0 if it may affect any."""
         row = self.inodes.find(violation.ino) if violation.ino else NOWHERE
         return violation.volume if row == NOWHERE else self.inodes.volume[row]
 
     def pairs(self, prefix: bytes, numbers: range = ALL) -> Iterator[tuple[bytes, bytes]]:
-        """Keys and values that can be decoded, in order. `numbers`: those that may follow the prefix."""
-        found = (
+        """Yield the undamaged pairs with this prefix in key order, limited to keys whose first number is in `numbers`."""
+        pairs = (
             self.txn.scan(prefix, prefix + (numbers.start - 1).to_bytes(8) + _END) if numbers.start else self.txn.scan(prefix)
         )
         if numbers.stop < ALL.stop:
             end = prefix + numbers.stop.to_bytes(8)
-            found = takewhile(lambda pair: pair[0] < end, found)
-        return ((key, value) for key, value in found if key not in self.damage) if self.damage else found
+            pairs = takewhile(lambda pair: pair[0] < end, pairs)
+        return ((key, value) for key, value in pairs if key not in self.damage) if self.damage else pairs
 
     def directories(self, numbers: range) -> Iterator[tuple[int, Iterator[tuple[bytes, bytes]]]]:
-        """The number and the entries of each directory that has some."""
+        """Yield the inode number and the entries of each non-empty directory."""
         groups = groupby(self.pairs(keys.DENTRY, numbers), lambda pair: pair[0][:9])
         return ((keys.number_at(prefix), entries) for prefix, entries in groups)
 
     def ranges(self, prefix: bytes) -> list[range]:
-        """Ranges for `pairs` that have about equally many keys."""
+        """Return ranges for `pairs` that have about the same number of keys each."""
         return ranges(self._splits.get(prefix, ()))
 
     def check(self, title: str, rule: Callable[[_P], Iterable[Violation]], parts: Sequence[_P]) -> Iterator[Violation]:
         """Apply a rule to each part, under the conditions of Workspace.map."""
-        return starmap(Violation, self.workspace.map(title, lambda part: (one[:] for one in rule(part)), parts))
+        return starmap(Violation, self.workspace.map(title, lambda part: (violation[:] for violation in rule(part)), parts))
 
     def run(self, title: str, work: Callable[[_P], object], parts: Sequence[_P]) -> None:
         """Run `work` on each part, and discard its results."""
         list(self.workspace.map(title, lambda part: [work(part)], parts))
 
     def get(self, key: bytes) -> bytes | None:
-        """The value; None if it does not exist or is damaged."""
+        """Return the value of a key, or None if it does not exist or is damaged."""
         return None if key in self.damage else self.txn.get(key)
 
     def each_inode(self, numbers: range = ALL) -> Iterator[Inode]:
-        """All inodes in full, for fields that the table does not have."""
+        """Yield fully decoded inodes, for rules that need fields that the table lacks."""
         for key, value in self.pairs(keys.INODE, numbers):
             yield codec.decode_inode(keys.number_at(key), value)
 
     def all_chunks(self) -> Iterator[tuple[bytes, bytes]]:
-        """The key and extents of every owner of slices: the live chunks, then those that snapshots keep."""
+        """Yield the key and extents of every owner of slices: the live chunks, then those that snapshots keep."""
         yield from self.pairs(keys.CHUNK)
         yield from self.saved_chunks()
 
@@ -141,7 +143,7 @@ class State:
                 yield keys.of_version(key)[0], chunk
 
     def saved_inodes(self) -> Iterator[Inode]:
-        """The versions of inodes that snapshots keep."""
+        """Yield the versions of inodes that snapshots keep."""
         for key, value in self.pairs(keys.VERSION):
             if key[9:10] == keys.INODE:
                 yield codec.decode_inode(keys.number_at(key), history.decode_saved(value).value or b"")
@@ -150,11 +152,11 @@ class State:
         groups = [_PREFIXES]
         if any(islice(self.txn.scan(keys.INODE), self.workspace.part_keys, None)):
             groups = [[prefix] for prefix in _PREFIXES if any(self.txn.scan(prefix))]
-        for key, found in self.workspace.map("decoding", self._decode, groups):
-            if isinstance(found, str):
-                self.damage[key] = found
+        for key, outcome in self.workspace.map("decoding", self._decode, groups):
+            if isinstance(outcome, str):
+                self.damage[key] = outcome
             else:
-                self.count[key], self._splits[key] = found
+                self.count[key], self._splits[key] = outcome
 
     def _decode(self, prefixes: list[bytes]) -> Iterator[tuple[bytes, str | tuple[int, list[int]]]]:
         """Yield each damaged key with the reason, and each prefix with its count of sound keys and its split points."""

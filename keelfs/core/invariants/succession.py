@@ -1,4 +1,4 @@
-"""Positions of mirrors, and ownership of the data: I40 and I41."""
+"""Checks the positions of mirrors and the ownership of the data: I40 and I41."""
 
 from __future__ import annotations
 
@@ -17,13 +17,12 @@ def check(state: State) -> Iterator[Violation]:
         if not position.now_ns <= position.reported_ns <= now_ns:
             yield Violation(
                 40,
-                f"the mirror {position.cluster} has what there was at {position.now_ns}, and the newest entry is of {now_ns}",
+                f"the mirror {position.cluster} reports the time {position.now_ns}, and the newest entry has the time {now_ns}",
             )
     fence, epoch = state.get(keys.FENCE), state.get(keys.EPOCH)
     if fence is None or epoch is None:
         return
-    by, before = succession.decode(fence), succession.decode(epoch)
-    if by.epoch <= before.epoch:
-        yield Violation(
-            41, f"cluster {by.cluster} was promoted in epoch {by.epoch}, and this one owns its data since {before.epoch}"
-        )
+    successor, promotion = succession.decode(fence), succession.decode(epoch)
+    if successor.epoch <= promotion.epoch:
+        text = f"cluster {successor.cluster} was promoted in epoch {successor.epoch}"
+        yield Violation(41, f"{text}, and this one owns its data since {promotion.epoch}")

@@ -1,4 +1,4 @@
-"""The use map: I62."""
+"""Checks the use map: I62."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ def check(state: State) -> Iterator[Violation]:
 
 
 def wrong_pages(state: State) -> Iterator[tuple[bytes, list[int]]]:
-    """The keys of the pages that have days of missing inodes, each with the days that it should have."""
+    """Yield (key, corrected days) for each page that records a day for a missing inode."""
     for key, value in state.pairs(keys.USE_PAGE):
-        volume, first, days = keys.short_at(key, 1), keys.number_at(key, 5) * use_pages.PAGE_INODES, use_pages.decode(value)
-        right = [day if day and _exists(state, volume, ino) else 0 for ino, day in enumerate(days, first)]
-        if right != days:
-            yield key, right
+        volume = keys.short_at(key, 1)
+        first = keys.number_at(key, 5) * use_pages.PAGE_INODES
+        days = use_pages.decode(value)
+        correct_days = [day if day and _exists(state, volume, ino) else 0 for ino, day in enumerate(days, first)]
+        if correct_days != days:
+            yield key, correct_days
 
 
 def _exists(state: State, volume: int, ino: int) -> bool:

@@ -1,4 +1,4 @@
-"""Volumes and their usage: I14, I20 and I44."""
+"""Checks volumes and their usage: I14, I20 and I44."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ def check(state: State) -> Iterator[Violation]:
     yield from _ledgers(state)
     yield from _roots(state)
     for key, value in state.pairs(keys.QUARANTINE):
-        number, held = keys.short_at(key, 1), quarantine.decode(value)
+        number, record = keys.short_at(key, 1), quarantine.decode(value)
         name = state.volumes[number].name if number in state.volumes else str(number)
-        yield Violation(44, f"volume {name!r} is read-only since entry {held.index}: {held.reason} failed", volume=number)
+        yield Violation(44, f"volume {name!r} is read-only since entry {record.index}: {record.reason} failed", volume=number)
 
 
 def _ledgers(state: State) -> Iterator[Violation]:
-    counted = volume_inodes(state)
-    charged = volume_bytes(state)
+    inode_counts = volume_inodes(state)
+    byte_counts = volume_bytes(state)
     ledgers = {keys.short_at(key, 1): codec.decode_ledger(value) for key, value in state.pairs(keys.LEDGER)}
-    for number in sorted(ledgers.keys() | counted.keys() | state.volumes.keys()):
-        held = ledgers.get(number)
-        recount = Usage(charged[number], counted[number])
-        if held is None or held.usage != recount or number not in state.volumes:
-            yield Violation(14, f"volume {number} holds {held} by its ledger, {recount} by a recount", volume=number)
+    for number in sorted(ledgers.keys() | inode_counts.keys() | state.volumes.keys()):
+        ledger = ledgers.get(number)
+        recount = Usage(byte_counts[number], inode_counts[number])
+        if ledger is None or ledger.usage != recount or number not in state.volumes:
+            yield Violation(14, f"volume {number} holds {ledger} by its ledger, {recount} by a recount", volume=number)
 
 
 def volume_inodes(state: State) -> Counter[int]:
-    """The inodes of each volume, and the further names of its files."""
+    """Count the inodes of each volume. A hard-linked file counts once per name."""
     return _by_volume(state, _names)
 
 
 def volume_bytes(state: State) -> Counter[int]:
-    """The cost of all inodes of each volume."""
+    """Sum the charged bytes of the inodes of each volume."""
     return _by_volume(state, lambda table, rows: table.charged[rows])
 
 
@@ -48,26 +48,26 @@ def _names(table: InodeTable, rows: slice) -> list[int]:
 
 def _by_volume(state: State, values: Callable[[InodeTable, slice], Iterable[int]]) -> Counter[int]:
     def sums(part: InodeRange) -> Iterator[dict[int, int]]:
-        found: dict[int, int] = {}
+        totals: dict[int, int] = {}
         for volume, value in zip(state.inodes.volume[part.rows], values(state.inodes, part.rows), strict=True):
-            found[volume] = found.get(volume, 0) + value
-        yield found
+            totals[volume] = totals.get(volume, 0) + value
+        yield totals
 
     return sum(map(Counter, state.workspace.map("counting volumes", sums, state.parts)), Counter())
 
 
 def _roots(state: State) -> Iterator[Violation]:
-    named = {key[1:]: codec.decode_count(value) for key, value in state.pairs(keys.VOLUME_NAME)}
+    by_name = {key[1:]: codec.decode_count(value) for key, value in state.pairs(keys.VOLUME_NAME)}
     for number, volume in state.volumes.items():
-        if named.pop(volume.name.encode(), None) != number:
+        if by_name.pop(volume.name.encode(), None) != number:
             yield Violation(20, f"volume {number} is not found by its name {volume.name!r}", volume=number)
         row = state.inodes.find(volume.root)
         table = state.inodes
         if not table.is_living_directory(row) or table.volume[row] != number or table.parent[row]:
-            there = "missing" if row == NOWHERE else "no root of it"
-            yield Violation(20, f"volume {number} has inode {volume.root} as root, which is {there}", volume=number)
+            problem = "missing" if row == NOWHERE else "not a valid root"
+            yield Violation(20, f"volume {number} has inode {volume.root} as root, which is {problem}", volume=number)
     loads = {keys.short_at(key, 1) for key, _ in state.pairs(keys.LOAD)}
     for number in loads ^ {volume.id for volume in state.volumes.values() if volume.loading}:
-        yield Violation(20, f"volume {number} is being loaded and does not know how far, or the other way round", volume=number)
-    for name, number in named.items():
-        yield Violation(20, f"the name {name!r} leads to volume {number}, which is not called so", volume=number)
+        yield Violation(20, f"the loading state of volume {number} disagrees with its progress record", volume=number)
+    for name, number in by_name.items():
+        yield Violation(20, f"the name {name!r} resolves to volume {number}, which does not have that name", volume=number)

@@ -1,6 +1,7 @@
-"""Where the check keeps what grows with the state, and who does its work.
+"""The scratch storage and the executor of an invariant check.
 
-This one uses memory and the calling process. `keelfs fsck` brings one with temporary files and several processes.
+This default implementation uses memory and the calling process. `keelfs fsck` supplies one with temporary files and several
+processes.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ class Runs(Protocol):
 
 
 class Workspace:
-    """Where a check keeps its data and does its work. `part_keys`: how many keys or records it takes at a time."""
+    """Stores a check's large data and runs its work. `part_keys` is the number of keys or records in one part of the work."""
 
     def __init__(self, part_keys: int = 1 << 18) -> None:
         self.part_keys = part_keys
 
     def column(self, code: Code, rows: int) -> memoryview:
-        """An array of zeros."""
+        """Allocate a zero-filled array of `rows` items with the struct format `code`."""
         return self.zeros(rows * struct.calcsize(code)).cast(code)
 
     def zeros(self, size: int) -> memoryview:
@@ -41,6 +42,9 @@ class Workspace:
         return list[memoryview]()
 
     def map(self, title: str, work: Callable[[_P], Iterable[_T]], parts: Sequence[_P]) -> Iterator[_T]:
-        """The plain data that `work` yields for each part, in order. Parts may run at once, in other processes. So `work` may
-        change only two things: it may append to `runs`, and write cells of columns that no other part writes."""
+        """Run `work` on each part, and yield its results in order. The results must be plain data.
+
+        Parts may run concurrently in other processes, so `work` may have only two side effects: appending to `runs`, and
+        writing column cells that no other part writes.
+        """
         return chain.from_iterable(map(work, parts))

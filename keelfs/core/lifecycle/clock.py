@@ -1,11 +1,11 @@
-"""Tells which times of files are certainly old, whatever the leaders' clocks have done (docs/concepts/clocks.md).
+"""Decides which file timestamps are certainly old, even if the leaders' clocks have jumped (docs/concepts/clocks.md).
 
 Files are stamped with the time of day, which can be wrong. So each volume records how far the time of day of its entries was
-ahead of the steady time, which cannot jump. A stamp is certainly 30 days old if it is below every time of day that the volume
-has seen in the last 30 days of steady time.
+ahead of the steady time, which cannot jump. A timestamp is certainly 30 days old if it is below every time of day that the
+volume has seen in the last 30 days of steady time.
 
-So a jump forward, or downtime, makes no file older. After a step back, files expire later: by up to the size of the step, or
-by their full period if that is shorter.
+A jump forward, or downtime, therefore makes no file older. After a step back, files expire later: by up to the size of the
+step, or by their full period if that is shorter.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ _UNKNOWN: Final = (ClockStep(-_FAR_NS, -_FAR_NS),)
 
 @dataclass(frozen=True, slots=True)
 class Cutoffs:
-    """The clock of a volume at one moment. Without `steps`, it takes the time of day on trust, as find(1) does."""
+    """Computes age cutoffs for a volume at one moment. Without `steps`, it trusts the time of day, as find(1) does."""
 
     wall_ns: int
     steady_ns: int = 0
     steps: tuple[ClockStep, ...] = ()
 
     def before(self, age_ns: int) -> int:
-        """The time of day below which a stamp is at least `age_ns` old."""
+        """Return the time of day before which a timestamp is certainly at least `age_ns` old."""
         lowest_ns, start_ns = self.wall_ns - age_ns, self.steady_ns - age_ns
         for step in reversed(self.steps):
             lowest_ns = min(lowest_ns, max(step.since_ns, start_ns) + step.ahead_ns)
@@ -54,31 +54,35 @@ class Cutoffs:
         return lowest_ns
 
     def later(self, by_ns: int) -> Cutoffs:
-        """The cutoffs after both clocks have advanced."""
+        """Return the cutoffs after both clocks have advanced by `by_ns`."""
         return Cutoffs(self.wall_ns + by_ns, self.steady_ns + by_ns, self.steps)
 
 
 def cutoffs(txn: ReadTxn, volume: int, steady_ns: int, wall_ns: int) -> Cutoffs:
-    """The clock of a volume, given the present times."""
+    """Return a volume's cutoffs for the given steady time and time of day."""
     return Cutoffs(wall_ns, steady_ns, _steps(txn.get(keys.clock_steps(volume))))
 
 
 def note(txn: WriteTxn, volume: int, steady_ns: int, wall_ns: int) -> None:
-    """Record a step, if the times of a volume's entry show one."""
-    value, ahead_ns = txn.get(keys.clock_steps(volume)), wall_ns - steady_ns
+    """Record a clock step if the offset between an entry's two times differs from the volume's last recorded offset."""
+    value = txn.get(keys.clock_steps(volume))
+    ahead_ns = wall_ns - steady_ns
     last_ns = 0 if value is None else int.from_bytes(value[-8:], signed=True)
     if -STEP_MIN_NS < ahead_ns - last_ns < STEP_MIN_NS or txn.get(keys.ledger(volume)) is None:
         return
     steps = [*_steps(value), ClockStep(steady_ns, ahead_ns)]
     if len(steps) > STEPS_MAX:
-        # The lower of two offsets is safe for both periods. The last step stays exact, or each entry would add it again.
-        at = min(range(len(steps) - 2), key=lambda at: abs(steps[at].ahead_ns - steps[at + 1].ahead_ns))
-        steps[at : at + 2] = [ClockStep(steps[at].since_ns, min(steps[at].ahead_ns, steps[at + 1].ahead_ns))]
+        # Merge the two adjacent steps with the closest offsets. The lower offset is safe for both periods. The last step is
+        # never merged, because every following entry would then record it again.
+        closest = min(range(len(steps) - 2), key=lambda i: abs(steps[i].ahead_ns - steps[i + 1].ahead_ns))
+        steps[closest : closest + 2] = [
+            ClockStep(steps[closest].since_ns, min(steps[closest].ahead_ns, steps[closest + 1].ahead_ns))
+        ]
     txn.put(keys.clock_steps(volume), _encode(steps))
 
 
 def shifted(value: bytes | None, shift_ns: int) -> bytes:
-    """The record for a Raft group whose steady time is `shift_ns` ahead."""
+    """Convert a volume's record of clock steps for a Raft group whose steady time is `shift_ns` ahead."""
     return _encode([ClockStep(step.since_ns + shift_ns, step.ahead_ns - shift_ns) for step in _steps(value)])
 
 
@@ -97,5 +101,5 @@ def _encode(steps: list[ClockStep]) -> bytes:
 def _steps(value: bytes | None) -> tuple[ClockStep, ...]:
     try:
         return _NO_STEPS if value is None else decode(value)
-    except CorruptState:  # fsck reports it. It must neither stop the volume nor make any file old
+    except CorruptState:  # fsck reports the damage, which must neither stop the volume nor make any file old
         return _UNKNOWN

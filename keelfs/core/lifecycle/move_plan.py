@@ -1,8 +1,8 @@
 """Chooses the slices that a pass moves to another storage class (docs/concepts/storage-classes.md).
 
-The state counts the owners of a slice, but does not list them. So the plan adds up the owners that it meets in due files, and a
-slice moves only if they are all there. Each name of a file brings an equal share of the file's chunks, and a chunk brings its
-own saved versions. Any other owner, such as a file in the trash, keeps the slice where it is.
+The state counts the owners of a slice, but does not list them. So the plan adds up the owners that it finds in due files, and a
+slice moves only if they account for all its owners. Each name of a file contributes an equal share of the file's chunks, and
+each chunk contributes its saved versions. Any other owner, such as a file in the trash, keeps the slice where it is.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from keelfs.core.txn import ReadTxn
 
 #: A move must pay for itself within this time.
 PAYBACK_DAYS: Final = 365
-#: A recalled slice stays for the age that its rule names, and at least for this time.
+#: A recalled slice is not moved again until the age in its rule has passed, and at least this many days.
 RECALLED_DAYS: Final = 7
-#: The owners of a slice are checked in one step.
+#: A slice with more owners is not moved, because all its owners are checked in one step.
 OWNERS_MAX: Final = 4096
 _MONTH_DAYS: Final = 30
 _GIB: Final = 1 << 30
@@ -68,12 +68,12 @@ class NotMoved(enum.StrEnum):
 
 @dataclass(slots=True, eq=False)
 class MoveTally:
-    """What has become of the data that is due under one policy. The counts go on changing while the plan is carried out."""
+    """Counts the outcomes for the data that is due under one policy. The counts keep changing while the plan is executed."""
 
     moved_bytes: int = 0
     left_bytes: Counter[NotMoved] = field(default_factory=Counter)
     planned_bytes: int = 0
-    waiting: NotMoved = NotMoved.QUEUED  # what holds up the planned bytes
+    waiting: NotMoved = NotMoved.QUEUED  # why the planned bytes have not moved yet
     failure: str = ""
 
     @property
@@ -88,9 +88,9 @@ class DueFile(NamedTuple):
     policy: DirectoryPolicy
     tally: MoveTally
     target: PricedClass
-    read_ns: int  # as the walk saw it; a later read stops the move
+    read_ns: int  # the last read as the walk saw it; a later read cancels the move
     days_left: float  # until a rule may remove it; at most PAYBACK_DAYS
-    recalled_before_ns: int  # a slice that was recalled later stays
+    recalled_before_ns: int  # a slice that was recalled after this time is not moved
 
     @property
     def entry(self) -> WalkedEntry:
@@ -102,12 +102,15 @@ class DueChunk(NamedTuple):
 
     file: DueFile
     key: bytes
-    length: int  # the name's share of the bytes that the chunk uses of the slice
+    length: int  # the bytes of the slice that the chunk uses, divided by the file's number of names
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedMove:
-    """A slice, and the due chunks that hold it: by key, directory and cookie, because a walk may find a name twice."""
+    """A slice, and the due chunks that refer to it.
+
+    `chunks` is keyed by (chunk key, directory, cookie), so that a name which the walk finds twice counts once.
+    """
 
     slice: int
     size: int
@@ -116,18 +119,19 @@ class PlannedMove:
     @property
     def target(self) -> PricedClass:
         """The warmest class for which one of its files is due."""
-        return max((one.file.target for one in self.chunks.values()), key=lambda one: (not one.is_archive, one.price))
+        targets = (chunk.file.target for chunk in self.chunks.values())
+        return max(targets, key=lambda target: (not target.is_archive, target.price))
 
     @property
     def days_left(self) -> float:
-        return max(one.file.days_left for one in self.chunks.values())
+        return max(chunk.file.days_left for chunk in self.chunks.values())
 
 
 class MovePlan:
     """The plan of one pass over a volume. Its generators yield where the caller may pause, and raise CorruptState.
 
     It holds at most `chunks_max` chunks. Beyond that it keeps a sample of the slices, which `seed` chooses. A plan that simply
-    stopped when it was full would meet the same slices in each pass, even if none of them can move."""
+    stopped when it was full would find the same slices in each pass, even if none of them can move."""
 
     def __init__(self, txn: ReadTxn, volume: Volume, cutoffs: Cutoffs, chunks_max: int, seed: int) -> None:
         self.volume: Final = volume
@@ -140,16 +144,16 @@ class MovePlan:
         self._block_bytes = block_bytes_of(volume.settings_json)
         self._chunks_max = chunks_max
         self._seed = seed
-        self._one_in = 1
+        self._sample_every = 1
 
     def adding(
         self, findings: Iterable[DueEntry | None], policy: DirectoryPolicy, tally: MoveTally
     ) -> Iterator[DueEntry | None]:
-        """Pass on what `due` finds under a policy, and add the files that are due for a move."""
-        for found in findings:
-            if found is not None and not found.rule.removes:
-                yield from self._add_file(found, policy, tally)
-            yield found
+        """Yield the results of `due` unchanged, and add the files that are due for a move to the plan."""
+        for finding in findings:
+            if finding is not None and not finding.rule.removes:
+                yield from self._add_file(finding, policy, tally)
+            yield finding
 
     def _add_file(self, due: DueEntry, policy: DirectoryPolicy, tally: MoveTally) -> Iterator[None]:
         entry, file = due.entry, self._due_file(due, policy, tally)
@@ -165,99 +169,103 @@ class MovePlan:
                     yield from self._halve()
 
     def present(self, slice_id: int) -> PricedClass:
-        """The class in which the state has a slice."""
+        """Return a slice's current class according to the state."""
         return self.classes.named(slice_classes.class_of(self._txn, slice_id))
 
     def objection(self, move: PlannedMove) -> NotMoved | None:
-        """Why a slice of the finished plan cannot move now."""
-        if not all(extents.holds(self._txn.get(one.key) or extents.EMPTY, move.slice) for one in move.chunks.values()):
+        """Return the reason why a slice of the finished plan cannot move now, or None if it can."""
+        if not all(extents.holds(self._txn.get(chunk.key) or extents.EMPTY, move.slice) for chunk in move.chunks.values()):
             return NotMoved.IN_USE
         owners = 1 + slices.further_owners(self._txn, move.slice)
         shares = defaultdict[bytes, Fraction](Fraction)
-        for one in move.chunks.values():
-            shares[one.key] += Fraction(1, one.file.entry.inode.nlink or 1)
+        for chunk in move.chunks.values():
+            shares[chunk.key] += Fraction(1, chunk.file.entry.inode.nlink or 1)
         if set(shares.values()) != {1}:
             return NotMoved.SHARED
-        # Saved versions come and go with snapshots and backups, so they must be counted together with the owners.
+        # Snapshots and backups add and remove saved versions, so these must be counted in the same step as the owners.
         versions = (value for key in shares for _, value in self._txn.scan(keys.versions(key)))
-        looked_at = islice(versions, OWNERS_MAX if owners > len(shares) else 0)
-        saved = sum(extents.holds(history.saved_value(value) or extents.EMPTY, move.slice) for value in looked_at)
-        return self._unfit(move) if len(shares) + saved == owners else NotMoved.SHARED
+        candidates = islice(versions, OWNERS_MAX if owners > len(shares) else 0)
+        saved_owners = sum(extents.holds(history.saved_value(value) or extents.EMPTY, move.slice) for value in candidates)
+        return self._unfit(move) if len(shares) + saved_owners == owners else NotMoved.SHARED
 
     def pays(self, move: PlannedMove, stored_part: float = 1.0) -> bool:
-        """Whether a move saves more than it costs. `stored_part`: what compression has left of the blocks."""
+        """Whether a move saves more than it costs. `stored_part` is the ratio of compressed to uncompressed size."""
         present, target, months = self.present(move.slice), move.target, move.days_left / _MONTH_DAYS
 
         def gain(size: int) -> float:
             size = int(size * stored_part)
-            saved = (present.monthly_cost(size) - target.monthly_cost(size)) * months
-            return saved - target.move_price - present.read_price * size / _GIB
+            savings = (present.monthly_cost(size) - target.monthly_cost(size)) * months
+            return savings - target.move_price - present.read_price * size / _GIB
 
         full, rest = divmod(move.size, self._block_bytes)
         return full * gain(self._block_bytes) + (gain(rest) if rest else 0) > 0
 
-    def settle(self, move: PlannedMove, why: NotMoved | None, failure: str = "") -> None:
-        """Take a slice out of the plan, and count it as moved unless there is a reason `why` not."""
+    def settle(self, move: PlannedMove, reason: NotMoved | None, failure: str = "") -> None:
+        """Remove a slice from the plan. Count it as moved if `reason` is None, and otherwise as not moved for that reason."""
         del self.moves[move.slice]
         for chunk in move.chunks.values():
             tally = chunk.file.tally
             tally.planned_bytes -= chunk.length
             tally.failure = tally.failure or failure
-            if why is None:
+            if reason is None:
                 tally.moved_bytes += chunk.length
             else:
-                tally.left_bytes[why] += chunk.length
+                tally.left_bytes[reason] += chunk.length
 
     def note_stuck(self, failure: str) -> None:
-        """Report why earlier changes do not end, for the policies whose data waits for one."""
+        """Record why earlier class changes are stuck, in the tallies of the policies whose data waits for them."""
         for tally in self._tallies:
             if tally.left_bytes[NotMoved.CHANGING]:
                 tally.failure = tally.failure or failure
 
-    def waits_for(self, why: NotMoved) -> None:
-        """Tell the tallies what holds up the planned moves."""
+    def waits_for(self, reason: NotMoved) -> None:
+        """Record in all tallies why the planned moves are waiting."""
         for tally in self._tallies:
-            tally.waiting = why
+            tally.waiting = reason
 
     def _add(self, slice_id: int, size: int, chunk: DueChunk) -> None:
-        name, tally = (chunk.key, chunk.file.entry.directory.inode.ino, chunk.file.entry.cookie), chunk.file.tally
+        name = (chunk.key, chunk.file.entry.directory.inode.ino, chunk.file.entry.cookie)
+        tally = chunk.file.tally
         is_crowded = (1 + slices.further_owners(self._txn, slice_id)) * chunk.file.entry.inode.nlink > OWNERS_MAX
-        why = NotMoved.CROWDED if is_crowded else self._unfit(PlannedMove(slice_id, size, {name: chunk}))
-        if why or not self._is_sampled(slice_id):
-            tally.left_bytes[why or NotMoved.TOO_MANY] += chunk.length
-            if why is NotMoved.NO_CLASS:
+        reason = NotMoved.CROWDED if is_crowded else self._unfit(PlannedMove(slice_id, size, {name: chunk}))
+        if reason or not self._is_sampled(slice_id):
+            tally.left_bytes[reason or NotMoved.TOO_MANY] += chunk.length
+            if reason is NotMoved.NO_CLASS:
                 tally.failure = self.classes.objection(chunk.file.target.name)
-        elif name not in (known := self.moves.setdefault(slice_id, PlannedMove(slice_id, size, {})).chunks):
-            known[name] = chunk
+        elif name not in (planned_chunks := self.moves.setdefault(slice_id, PlannedMove(slice_id, size, {})).chunks):
+            planned_chunks[name] = chunk
             self.chunks += 1
             tally.planned_bytes += chunk.length
 
     def _unfit(self, move: PlannedMove) -> NotMoved | None:
-        """Why a slice should not move, whoever else owns it."""
+        """Return the reason why a slice should not move regardless of its other owners, or None."""
         present, target = self.present(move.slice), move.target
-        since_ns = found.since_ns if (found := slice_classes.find(self._txn, move.slice)) else 0
-        # The mover also records the default class if the store shows that a move is useless, so that passes seldom ask again.
-        recalled_ns = since_ns if found and not found.name else 0
+        record = slice_classes.find(self._txn, move.slice)
+        since_ns = record.since_ns if record else 0
+        # A record with the default class marks a recall. The mover also writes one if the store shows that a move is useless,
+        # so that later passes rarely retry it.
+        recalled_ns = since_ns if record and not record.name else 0
         reasons = {
             NotMoved.NO_CLASS: target.name not in self.classes.known,
-            NotMoved.CHANGING: found and slice_classes.change_of(self._txn, self.volume.id, move.slice),
+            NotMoved.CHANGING: record and slice_classes.change_of(self._txn, self.volume.id, move.slice),
             NotMoved.ARCHIVED: present.is_archive,
             NotMoved.IMMUTABLE: target.is_archive
-            and any(one.file.entry.inode.flags & IMMUTABLE for one in move.chunks.values()),
+            and any(chunk.file.entry.inode.flags & IMMUTABLE for chunk in move.chunks.values()),
             NotMoved.EXPIRES: move.days_left < target.minimum_days,
             NotMoved.NO_SAVING: not self.pays(move),
-            NotMoved.RECALLED: recalled_ns and any(recalled_ns >= one.file.recalled_before_ns for one in move.chunks.values()),
+            NotMoved.RECALLED: recalled_ns
+            and any(recalled_ns >= chunk.file.recalled_before_ns for chunk in move.chunks.values()),
             NotMoved.TOO_SOON: present.minimum_days
             and (since_ns or _written_ns(move)) >= self._cutoffs.before(present.minimum_days * DAY_NS),
         }
-        return next((why for why, applies in reasons.items() if applies), None)
+        return next((reason for reason, applies in reasons.items() if applies), None)
 
     def _is_sampled(self, slice_id: int) -> bool:
-        return not (slice_id + self._seed) % self._one_in
+        return not (slice_id + self._seed) % self._sample_every
 
     def _halve(self) -> Iterator[None]:
         """Drop about half of the slices, and accept half as many from now on."""
-        self._one_in *= 2
+        self._sample_every *= 2
         for move in list(self.moves.values()):
             if not self._is_sampled(move.slice):
                 self.settle(move, NotMoved.TOO_MANY)
@@ -265,33 +273,33 @@ class MovePlan:
             yield
 
     def _due_file(self, due: DueEntry, policy: DirectoryPolicy, tally: MoveTally) -> DueFile:
-        wanted, uses = due.rule.selection, UseMap(self._txn, self.volume.id)
-        stays_ns = max(wanted.unused_ns or 0, wanted.unmodified_ns or 0, RECALLED_DAYS * DAY_NS)
+        selection, uses = due.rule.selection, UseMap(self._txn, self.volume.id)
+        cooldown_ns = max(selection.unused_ns or 0, selection.unmodified_ns or 0, RECALLED_DAYS * DAY_NS)
         days_left = min([PAYBACK_DAYS, *_days_to_removals(due.entry, policy, self._cutoffs, uses)])
         target, read_ns = self.classes.named(due.rule.storage_class), uses.read_ns(due.entry.inode.ino)
-        return DueFile(due, policy, tally, target, read_ns, days_left, self._cutoffs.before(stays_ns))
+        return DueFile(due, policy, tally, target, read_ns, days_left, self._cutoffs.before(cooldown_ns))
 
 
 def _written_ns(move: PlannedMove) -> int:
     """Estimate when a slice without a record was written."""
-    return min(one.file.entry.inode.ctime_ns for one in move.chunks.values())
+    return min(chunk.file.entry.inode.ctime_ns for chunk in move.chunks.values())
 
 
 def _days_to_removals(entry: WalkedEntry, policy: DirectoryPolicy, cutoffs: Cutoffs, uses: UseMap) -> Iterator[float]:
-    """For each rule that will remove the file by its age, the days until then."""
+    """Yield the days until removal for each rule that will remove the file when it is old enough."""
     inode, moved_ns = entry.inode, entry.directory.moved_ns
     for rule in policy.rules:
         if not rule.removes:
             continue
-        wanted = rule.selection
-        ages = (modified_ns(inode, moved_ns), wanted.unmodified_ns), (used_ns(inode, moved_ns, uses), wanted.unused_ns)
-        left_ns = [stamp_ns - cutoffs.before(age_ns) for stamp_ns, age_ns in ages if age_ns is not None]
-        at_any_age = FileMatcher(wanted.at_any_age(), cutoffs, uses)
+        selection = rule.selection
+        ages = (modified_ns(inode, moved_ns), selection.unmodified_ns), (used_ns(inode, moved_ns, uses), selection.unused_ns)
+        remaining_ns = [stamp_ns - cutoffs.before(age_ns) for stamp_ns, age_ns in ages if age_ns is not None]
+        at_any_age = FileMatcher(selection.at_any_age(), cutoffs, uses)
         names = [entry.name] if rule.keep is None else entry.path.split(b"/")
-        # If its time has passed, keep=N spares the file: otherwise it would not be due for a move.
+        # If the file is already old enough, keep=N must be protecting it, or it would be due for removal instead of a move.
         if (
-            max(left_ns, default=0) > 0
+            max(remaining_ns, default=0) > 0
             and any(map(at_any_age.matches_name, names))
             and at_any_age.matches_inode(inode, moved_ns)
         ):
-            yield max(left_ns) / DAY_NS
+            yield max(remaining_ns) / DAY_NS

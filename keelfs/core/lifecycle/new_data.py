@@ -22,20 +22,20 @@ ATTRIBUTE: Final = b"system.keel.write_class"
 
 
 def class_below(txn: ReadTxn, directory: Inode) -> str:
-    """The class of new data in a directory; "" for the store's default. Raises CorruptState."""
+    """Return the class for new data in a directory, or "" for the store's default. Raises CorruptState."""
     policy = policy_index.policy_in(txn, directory.volume, directory.ino)
     return policy.write_class if policy is not None and is_allowed(txn, directory.volume, policy.write_class) else ""
 
 
 def is_allowed(txn: ReadTxn, volume: int, name: str) -> bool:
-    """Whether clients may upload into a class other than the default one."""
+    """Whether clients may upload into the non-default class `name`."""
     record = txn.get(keys.volume(volume))
     return record is not None and name in _allowed(record)
 
 
 @lru_cache(64)
 def _allowed(record: bytes) -> frozenset[str]:
-    """The listed classes that the present store has. The volume may have moved to another cloud."""
+    """Return the `write_classes` that the volume's current store supports. The volume may have moved to another cloud."""
     text = codec.decode_volume(0, record).settings_json
     try:
         classes, listed = StoreClasses.of(text), write_classes_in(parse_object(text))

@@ -1,4 +1,4 @@
-"""Policies and their rules, and the one text in which commands, the state, the changelog and Kubernetes give them:
+"""Policies and their rules, and the text form that commands, the state, the changelog and Kubernetes share:
 
 remove unused=30d; remove name=ckpt-* keep=3; move=GLACIER_IR unmodified=90d larger=1M; write=STANDARD_IA
 """
@@ -25,9 +25,9 @@ from keelfs.core.txn import ReadTxn
 EXEMPT: Final = "exempt"
 TEXT_MAX: Final = 1024
 RULES_MAX: Final = 8
-#: For all rules of a policy together, because each removal checks the newer entries again.
+#: The limit on the sum of keep= over all rules of a policy, because each removal rechecks the newer entries.
 KEEP_MAX: Final = 1000
-#: A rule with keep=N that names no age has this as its unused=.
+#: The default for unused= in a rule with keep=N that specifies no age.
 UNIT_AGE_NS: Final = 3600 * 10**9
 
 _ID_MAX: Final = 2**32 - 2
@@ -58,12 +58,12 @@ class DirectoryPolicy:
 
     @property
     def text(self) -> str:
-        written = [f"write={self.write_class}"] if self.write_class else []
-        return "; ".join([rule.text for rule in self.rules] + written) or EXEMPT
+        write_clause = [f"write={self.write_class}"] if self.write_class else []
+        return "; ".join([rule.text for rule in self.rules] + write_clause) or EXEMPT
 
 
 def of(txn: ReadTxn, directory: Inode) -> DirectoryPolicy | None:
-    """The directory's own policy, if it has one. Raises CorruptState."""
+    """Return the directory's own policy, or None. Raises CorruptState."""
     value = txn.get(keys.xattr(directory.ino, xattrs.POLICY))
     try:
         return None if value is None else parse(value.decode())
@@ -73,24 +73,24 @@ def of(txn: ReadTxn, directory: Inode) -> DirectoryPolicy | None:
 
 @lru_cache(64)  # a pass checks the policy again for each file
 def parse(text: str) -> DirectoryPolicy:
-    """Parse a policy. Users and groups must be numbers. Raises FsError (EINVAL), whose text says what to write."""
+    """Parse a policy. Users and groups must be numbers. Raises FsError (EINVAL), with a message that suggests a fix."""
     clauses = [clause.split() for clause in text.split(";") if clause.strip()]
-    plain = "; ".join(" ".join(words) for words in clauses)
-    if not 0 < len(clauses) <= RULES_MAX or len(plain) > TEXT_MAX or UNPRINTABLE.search(plain):
+    normalized = "; ".join(" ".join(words) for words in clauses)
+    if not 0 < len(clauses) <= RULES_MAX or len(normalized) > TEXT_MAX or UNPRINTABLE.search(normalized):
         raise _invalid(f"a policy has 1 to {RULES_MAX} rules, and at most {TEXT_MAX} printable characters")
-    if plain == EXEMPT:
+    if normalized == EXEMPT:
         return DirectoryPolicy()
-    written = [word for words in clauses if words[0].startswith("write=") for word in words]
-    if len(written) > 1:
+    write_clause = [word for words in clauses if words[0].startswith("write=") for word in words]
+    if len(write_clause) > 1:
         raise _invalid("write=CLASS applies to all new data; give it once, without conditions")
-    rules = tuple(_rule(words) for words in clauses if words != written)
+    rules = tuple(_rule(words) for words in clauses if words != write_clause)
     if sum(rule.keep or 0 for rule in rules) > KEEP_MAX:
         raise _invalid(f"the values of keep= in a policy may add up to {KEEP_MAX}; choose lower ones")
     for first, later in combinations((rule for rule in rules if not rule.removes and rule.keep is None), 2):
         if later.selection.includes(first.selection):
-            why = f"{first.text!r} would never apply, because the last move that is due wins"
-            raise _invalid(f"{why}; put it after {later.text!r}")
-    return DirectoryPolicy(rules, _class(written[0]) if written else "")
+            reason = f"{first.text!r} would never apply, because the last move that is due wins"
+            raise _invalid(f"{reason}; put it after {later.text!r}")
+    return DirectoryPolicy(rules, _class(write_clause[0]) if write_clause else "")
 
 
 def moves_data(text: str) -> bool:
@@ -99,41 +99,44 @@ def moves_data(text: str) -> bool:
 
 
 def _rule(words: list[str]) -> PolicyRule:
-    action, given, names = words[0], dict[str, str](), list[bytes]()
+    action = words[0]
+    conditions: dict[str, str] = {}
+    names: list[bytes] = []
     if action != "remove" and not action.startswith("move="):
         raise _invalid(f"a rule starts with remove, move=CLASS or write=CLASS, not {action!r}; {EXEMPT} must stand alone")
     for word in words[1:]:
         condition, _, value = word.partition("=")
         if condition not in _CONDITIONS or not value:
             raise _invalid(f"{word!r} is not a condition; write NAME=VALUE, where NAME is one of {', '.join(_CONDITIONS)}")
-        if condition in given:
+        if condition in conditions:
             raise _invalid(f"a rule has {condition}= twice; write two rules")
         if condition == "name":
             names.append(value.encode())
         else:
-            given[condition] = value
-    keep, has_age = _number(given, "keep", 0, KEEP_MAX), "unused" in given or "unmodified" in given
+            conditions[condition] = value
+    keep = _number(conditions, "keep", 0, KEEP_MAX)
+    has_age = "unused" in conditions or "unmodified" in conditions
     if not keep and not has_age:
         raise _invalid(f"{' '.join(words)!r} would apply to new files too; add unused=, unmodified= or keep=")
     selection = FileSelection(
         tuple(names),
-        larger=parse_large_size(given["larger"], _invalid) if "larger" in given else None,
-        smaller=parse_size(given["smaller"], _invalid) if "smaller" in given else None,
-        uid=_number(given, "user", 0, _ID_MAX),
-        gid=_number(given, "group", 0, _ID_MAX),
-        unmodified_ns=_age_ns(given, "unmodified"),
-        unused_ns=_age_ns(given, "unused") if has_age else UNIT_AGE_NS,
+        larger=parse_large_size(conditions["larger"], _invalid) if "larger" in conditions else None,
+        smaller=parse_size(conditions["smaller"], _invalid) if "smaller" in conditions else None,
+        uid=_number(conditions, "user", 0, _ID_MAX),
+        gid=_number(conditions, "group", 0, _ID_MAX),
+        unmodified_ns=_age_ns(conditions, "unmodified"),
+        unused_ns=_age_ns(conditions, "unused") if has_age else UNIT_AGE_NS,
     )
     storage_class = "" if action == "remove" else _class(action)
     return PolicyRule(" ".join(words), selection, storage_class, keep)
 
 
-def _age_ns(given: dict[str, str], condition: str) -> int | None:
-    return parse_age(given[condition], _invalid) * 10**9 if condition in given else None
+def _age_ns(conditions: dict[str, str], condition: str) -> int | None:
+    return parse_age(conditions[condition], _invalid) * 10**9 if condition in conditions else None
 
 
-def _number(given: dict[str, str], condition: str, lowest: int, highest: int) -> int | None:
-    if (text := given.get(condition)) is None:
+def _number(conditions: dict[str, str], condition: str, lowest: int, highest: int) -> int | None:
+    if (text := conditions.get(condition)) is None:
         return None
     if not re.fullmatch(r"[0-9]+", text) or not lowest <= int(text) <= highest:
         raise _invalid(f"{condition}={text} needs a number from {lowest} to {highest}")
@@ -146,5 +149,5 @@ def _class(word: str) -> str:
     return name
 
 
-def _invalid(why: str) -> FsError:
-    return FsError(errno.EINVAL, why)
+def _invalid(reason: str) -> FsError:
+    return FsError(errno.EINVAL, reason)

@@ -20,7 +20,8 @@ from keelfs.core.model import Inode
 
 PATTERNS_MAX: Final = 8
 PATTERN_BYTES_MAX: Final = 255
-#: Whether the set is negated, and its characters. A range beyond ASCII would take milliseconds to compile.
+#: Matches a bracket expression, and captures its negation and its characters. Only ASCII is accepted, because a range beyond it
+#: would take milliseconds to compile.
 _BRACKETS: Final = re.compile(rb"\[([!^]?+)([ -~][ -\\^-~]*)\]")
 
 
@@ -29,7 +30,7 @@ class FileSelection:
     """Conditions that a file must all meet; None stands for no condition. Raises FsError (EINVAL) for invalid patterns."""
 
     names: tuple[bytes, ...] = ()  # patterns as in the shell, of which one must match the whole name
-    larger: int | None = None  # than so many bytes
+    larger: int | None = None  # in bytes
     smaller: int | None = None
     uid: int | None = None
     gid: int | None = None
@@ -43,8 +44,8 @@ class FileSelection:
             raise FsError(errno.EINVAL, "a pattern applies to one name, so it cannot contain a slash")
         # fnmatch would take these literally, and so select other files than the shell.
         if any(b"\\" in name or b"[:" in name or b"[" in _BRACKETS.sub(b"", name) for name in self.names):
-            why = "a pattern has no backslashes or [:classes:], and its brackets must enclose ASCII characters"
-            raise FsError(errno.EINVAL, f"{why}; write for example [0-9], or [[] for a bracket")
+            reason = "a pattern has no backslashes or [:classes:], and its brackets must enclose ASCII characters"
+            raise FsError(errno.EINVAL, f"{reason}; write for example [0-9], or [[] for a bracket")
 
     def at_any_age(self) -> FileSelection:
         return replace(self, unmodified_ns=None, unused_ns=None)
@@ -60,23 +61,23 @@ class FileSelection:
 
 def _expression(pattern: bytes) -> str:
     """Translate a pattern into a regular expression. Unlike the shell, fnmatch negates a set only with `!`."""
-    plain = _BRACKETS.sub(lambda found: b"[!%b]" % found[2] if found[1] else found[0], pattern)
-    return fnmatch.translate(plain.decode(errors="surrogateescape"))
+    normalized = _BRACKETS.sub(lambda match: b"[!%b]" % match[2] if match[1] else match[0], pattern)
+    return fnmatch.translate(normalized.decode(errors="surrogateescape"))
 
 
 def modified_ns(inode: Inode, moved_ns: int) -> int:
-    """When a file was last modified. `moved_ns`: the last move of a directory above it."""
+    """Return when a file was last modified. `moved_ns` is the time of the last move of any directory above it."""
     return inode.ctime_ns if inode.ctime_ns > moved_ns else moved_ns  # much faster than max()
 
 
 def used_ns(inode: Inode, moved_ns: int, uses: UseMap) -> int:
-    """When a file was last used. A read counts for the end of its day, which may be in the future."""
+    """Return when a file was last used. A read counts as the end of its day, which may be in the future."""
     changed_ns, read_ns = modified_ns(inode, moved_ns), uses.read_ns(inode.ino)
     return changed_ns if changed_ns > read_ns else read_ns
 
 
 class FileMatcher:
-    """A selection at one moment."""
+    """Matches files against a selection, with the age cutoffs fixed at one moment."""
 
     def __init__(self, selection: FileSelection, cutoffs: Cutoffs, uses: UseMap) -> None:
         self._selection = selection
@@ -90,12 +91,12 @@ class FileMatcher:
 
     def matches_inode(self, inode: Inode, moved_ns: int) -> bool:
         """Whether the file meets all conditions other than those on its name."""
-        wanted = self._selection
+        selection = self._selection
         return (
-            (wanted.uid is None or inode.uid == wanted.uid)
-            and (wanted.gid is None or inode.gid == wanted.gid)
-            and (wanted.larger is None or inode.size > wanted.larger)
-            and (wanted.smaller is None or inode.size < wanted.smaller)
+            (selection.uid is None or inode.uid == selection.uid)
+            and (selection.gid is None or inode.gid == selection.gid)
+            and (selection.larger is None or inode.size > selection.larger)
+            and (selection.smaller is None or inode.size < selection.smaller)
             and (self._modified_before is None or modified_ns(inode, moved_ns) < self._modified_before)
             and (self._used_before is None or used_ns(inode, moved_ns, self._uses) < self._used_before)
         )

@@ -2,14 +2,14 @@
 
 Rules
  - A *series* is the units of one owner whose names differ only in their *step*, a number. Each series keeps N. So neither a
-   neighbour, another job nor `ckpt-9.tmp` displaces a checkpoint.
+   neighboring user, another job nor `ckpt-9.tmp` displaces a checkpoint.
  - Units with the same step may be parts of one checkpoint. The rule refuses them.
- - A unit is *superseded* if N others are newer in each of three orders: by the latest ctime in them, by the latest mtime, and
-   by the log's order of the writes to their largest files. A chmod or a restore misleads the first, a wrong clock or a note
-   that is added to an old checkpoint the first two, and `cp -a` all but the second.
- - Only units with data, and with at least as many parts, count as newer: a job that crashes as it saves leaves fewer. One of
-   the newer units must have stopped changing.
- - The highest step stays, because jobs resume from it, and `cp -r` misleads all three orders.
+ - A unit is *superseded* if N others are newer in each of three orderings: by their latest ctime, by their latest mtime, and by
+   the log order of the writes to their largest files. No single ordering is reliable. A chmod or a restore distorts the first.
+   A wrong clock, or a note added to an old checkpoint, distorts the first two. `cp -a` distorts the first and the third.
+ - Only units with data, and with at least as many parts, count as newer, because a job that crashes while saving leaves fewer
+   parts. One of the newer units must have stopped changing.
+ - The unit with the highest step is always kept, because jobs resume from it, and `cp -r` distorts all three orderings.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from keelfs.core.lifecycle.rules import UNIT_AGE_NS, PolicyRule
 from keelfs.core.lifecycle.units import Unit
 from keelfs.core.lifecycle.walk import WalkedEntry
 
-#: The units and link targets of a directory are compared in memory.
+#: The limit on the units and link targets of one directory, which are compared in memory.
 NAMES_MAX: Final = 50_000
 
 _NAMED_STEP: Final = re.compile(rb"(?:step|iter|iteration)[=_-]?(\d+)", re.IGNORECASE)
 _DATE: Final = rb"20\d\d-?(?:0[1-9]|1[0-2])-?[0-3]\d(?:[T_-](?:\d{6}|\d\d(?:[-:]\d\d){1,2}))?(?!\d)"
-#: The group is empty for the number of a shard or a job.
+#: Matches a number or a date. The numbers of shards and jobs match without being captured, since they are not steps.
 _NUMBER: Final = re.compile(rb"(?:rank|shard|part|job|seed|fold)[=_-]?\d+|\d+-of-\d+|(%b|\d+)" % _DATE, re.IGNORECASE)
 #: Numbers that change with the step.
 _PROGRESS: Final = re.compile(rb"(epoch|loss|acc|accuracy|samples)[=_-]?\d+(?:\.\d+)?", re.IGNORECASE)
@@ -69,7 +69,7 @@ OnRefusal = Callable[[WalkedEntry, Refusal], None]
 
 
 class Superseded(NamedTuple):
-    """A unit, and the entries without which the rule would keep it."""
+    """A superseded unit, and the newer entries that supersede it."""
 
     unit: Unit
     newer: tuple[WalkedEntry, ...]  # many units share this tuple
@@ -77,15 +77,17 @@ class Superseded(NamedTuple):
 
 class _Name(NamedTuple):
     series: bytes
-    step: int  # -1: it has none
+    step: int  # -1 if the name has no step
     copy: bytes
 
 
 def superseded(
-    candidates: Sequence[Unit], rule: PolicyRule, cutoffs: Cutoffs, on_refusal: OnRefusal, kept: Counter[Kept]
+    candidates: Sequence[Unit], rule: PolicyRule, cutoffs: Cutoffs, on_refusal: OnRefusal, kept_counts: Counter[Kept]
 ) -> Iterator[Superseded | None]:
-    """Yield those of a directory's units that the rule does not keep, at any age. None is a place to pause. Counts in
-    `kept` those that stay beyond N."""
+    """Yield the units of a directory that the rule does not keep, regardless of their age.
+
+    None is a point at which to pause. Units that are kept beyond N are counted in `kept_counts`.
+    """
     names, steps = dict[Unit, _Name](), Counter[tuple[int, int, bytes]]()
     for unit in candidates:
         name = names[unit] = _parse(unit.top.name, rule.selection.names)
@@ -102,7 +104,8 @@ def superseded(
         else:
             yield Superseded(unit, ())
         yield None
-    keep, unrelated = rule.keep or 0, defaultdict[int, list[Unit]](list)
+    keep = rule.keep or 0
+    unrelated = defaultdict[int, list[Unit]](list)
     age_ns = min(UNIT_AGE_NS, max(rule.selection.unused_ns or 0, rule.selection.unmodified_ns or 0))
     settled_ns = cutoffs.before(age_ns) if age_ns else math.inf
     for (uid, _), members in all_series.items():
@@ -114,17 +117,20 @@ def superseded(
             surplus -= verdict is not None
             yield verdict
         if surplus > 0:
-            kept[Kept.IN_DOUBT] += surplus
+            kept_counts[Kept.IN_DOUBT] += surplus
     for unit in (unit for members in unrelated.values() if len(members) > keep for unit in members):
         on_refusal(unit.top, Refusal.NO_SERIES)
         yield None
 
 
 def _parse(name: bytes, patterns: Sequence[bytes]) -> _Name:
-    """Find the step in a name: the number that is called so, or else the first one after the fixed start of the pattern."""
-    starts = (re.split(rb"[*?\[]", pattern)[0].rstrip(b"0123456789") for pattern in patterns)
-    fixed = max((len(start) for start in starts if name.startswith(start)), default=0)
-    numbers = (number for kind in (_NAMED_STEP, _NUMBER) for number in kind.finditer(name) if number.end(1) > fixed)
+    """Split a name into its series, step and copy marker.
+
+    The step is the number after "step" or "iter", or else the first number after the literal prefix of the pattern.
+    """
+    prefixes = (re.split(rb"[*?\[]", pattern)[0].rstrip(b"0123456789") for pattern in patterns)
+    prefix_length = max((len(prefix) for prefix in prefixes if name.startswith(prefix)), default=0)
+    numbers = (number for kind in (_NAMED_STEP, _NUMBER) for number in kind.finditer(name) if number.end(1) > prefix_length)
     copy = b"".join(_COPY.findall(name))
     if (step := next(numbers, None)) is None:
         return _Name(name, -1, copy)
@@ -133,7 +139,7 @@ def _parse(name: bytes, patterns: Sequence[bytes]) -> _Name:
 
 
 def _rank(members: list[Unit], highest: Unit, keep: int, settled_ns: float) -> Iterator[Superseded | None]:
-    """Yield the superseded units of a series. Those that last changed before `settled_ns` are no longer being written."""
+    """Yield the superseded units of a series. Units that last changed before `settled_ns` are no longer being written."""
     by_parts = defaultdict[int, list[Unit]](list)
     for unit in members:
         by_parts[unit.parts].append(unit)
@@ -151,7 +157,7 @@ def _rank(members: list[Unit], highest: Unit, keep: int, settled_ns: float) -> I
 
 
 class _Newest:
-    """The newest units in each order. A file with several names counts once."""
+    """Tracks the `keep` newest units in each of the three orderings. A hard-linked file counts once."""
 
     def __init__(self, keep: int) -> None:
         self._keep = keep
@@ -164,6 +170,7 @@ class _Newest:
                 (heapq.heappush if len(heap) < self._keep else heapq.heappushpop)(heap, (rank, unit.top))
 
     def outrank(self, unit: Unit) -> bool:
+        """Whether `keep` tracked units are newer than `unit` in each ordering."""
         return all(len(heap) == self._keep and rank < heap[0][0] for heap, rank in zip(self._heaps, _ranks(unit), strict=True))
 
     def entries(self) -> dict[int, WalkedEntry]:
@@ -171,6 +178,6 @@ class _Newest:
 
 
 def _ranks(unit: Unit) -> tuple[tuple[int, ...], ...]:
-    """A unit's rank in each order. The cookie breaks ties."""
+    """Return a unit's rank in each ordering. The cookie breaks ties."""
     cookie = unit.top.cookie
     return (unit.ctime_ns, cookie), (unit.mtime_ns, cookie), (*unit.largest[1:], cookie)

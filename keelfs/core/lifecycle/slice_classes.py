@@ -1,7 +1,7 @@
 """The storage class of each slice, and the changes of class that are under way.
 
 Rules
- - A slice without a record is in the store's default class, which is called "" here. A recall leaves a record of that.
+ - A slice without a record is in the store's default class, which is called "" here. A recall records "" explicitly.
  - A record lasts as long as the objects: until its slice leaves the delete queue.
  - Only the store knows the class for certain. A restored state, for example, lacks the later moves. So records serve reports
    and save requests, but no read and no recall relies on them.
@@ -31,7 +31,10 @@ _STORES: Final = 1 << 16
 
 
 class SliceClass(NamedTuple):
-    """A slice has been in the class `name` since the time of day `since_ns`; 0 if its first change has not ended."""
+    """Records that a slice has been in the class `name` since the time of day `since_ns`.
+
+    `since_ns` is 0 while the slice's first class change is still in progress.
+    """
 
     volume: int
     stores_left: int
@@ -40,7 +43,7 @@ class SliceClass(NamedTuple):
 
 
 class ClassChange(NamedTuple):
-    """A slice of `size` bytes is on its way to the class `name`. Meanwhile its blocks may be in different classes."""
+    """A move of a slice of `size` bytes to the class `name`. Until it finishes, the blocks may be in different classes."""
 
     slice: int
     size: int
@@ -48,34 +51,34 @@ class ClassChange(NamedTuple):
 
 
 def is_valid_name(name: str) -> bool:
-    """Whether a record can have this class, which may be the default one."""
+    """Whether `name` is a valid class name for a record. "" is valid, and means the default class."""
     return not name or CLASS_NAME.fullmatch(name) is not None
 
 
 def class_of(txn: ReadTxn, slice_id: int) -> str:
-    """The class of a slice; "" for the store's default. Raises CorruptState."""
-    found = find(txn, slice_id)
-    return "" if found is None else found.name
+    """Return the class of a slice, or "" for the store's default. Raises CorruptState."""
+    slice_class = find(txn, slice_id)
+    return "" if slice_class is None else slice_class.name
 
 
 def find(txn: ReadTxn, slice_id: int) -> SliceClass | None:
-    """The record of a slice in the present store, if it has one. Raises CorruptState."""
+    """Return a slice's class record, or None if it has none for the volume's current store. Raises CorruptState."""
     if (value := txn.get(keys.slice_class(slice_id))) is None:
         return None
-    found = decode(value)
-    return found if found.stores_left == _stores_left(txn.get(keys.volume(found.volume))) else None
+    slice_class = decode(value)
+    return slice_class if slice_class.stores_left == _stores_left(txn.get(keys.volume(slice_class.volume))) else None
 
 
 def is_archived(txn: ReadTxn, slice_id: int) -> bool:
     """Whether a slice is in an archive class by its record, or on its way there. Raises CorruptState."""
-    if (stored := find(txn, slice_id)) is None:
+    if (slice_class := find(txn, slice_id)) is None:
         return False
-    change = change_of(txn, stored.volume, slice_id)
-    return stored.name in ARCHIVE_CLASSES or (change is not None and change.name in ARCHIVE_CLASSES)
+    change = change_of(txn, slice_class.volume, slice_id)
+    return slice_class.name in ARCHIVE_CLASSES or (change is not None and change.name in ARCHIVE_CLASSES)
 
 
 def has_any(txn: ReadTxn) -> bool:
-    """Whether any slice has a record. If not, a long walk can save its lookups."""
+    """Whether any slice has a record. If not, a long walk can skip its lookups."""
     return next(iter(txn.scan(keys.SLICE_CLASS)), None) is not None
 
 
@@ -92,7 +95,7 @@ def record(txn: WriteTxn, volume: int, slice_id: int, name: str, since_ns: int) 
 
 
 def forget(txn: WriteTxn, volume: int, slice_id: int) -> None:
-    """Delete the record of a slice, and its change."""
+    """Delete a slice's class record and any pending class change."""
     if txn.get(keys.slice_class(slice_id)) is not None:
         txn.delete(keys.slice_class(slice_id))
         txn.delete(keys.class_change(volume, slice_id))
@@ -108,18 +111,18 @@ def decode(value: bytes) -> SliceClass:
 
 
 def change_of(txn: ReadTxn, volume: int, slice_id: int) -> ClassChange | None:
-    """The change of a slice that is under way, if any. Raises CorruptState."""
+    """Return a slice's pending class change, or None. Raises CorruptState."""
     value = txn.get(key := keys.class_change(volume, slice_id))
     return None if value is None else decode_change(key, value)
 
 
 def changes(txn: ReadTxn, volume: int) -> Iterator[ClassChange]:
-    """The changes of a volume that are under way. The caller may pause. Raises CorruptState."""
+    """Yield a volume's pending class changes. The caller may pause between them. Raises CorruptState."""
     return (decode_change(key, value) for key, value in Paged(txn).scan(keys.class_changes(volume)))
 
 
 def changing_volumes(txn: ReadTxn) -> Iterator[int]:
-    """The volumes that have changes under way. Raises CorruptState."""
+    """Yield the volumes that have pending class changes. Raises CorruptState."""
     after = b""
     while (pair := next(iter(txn.scan(keys.CLASS_CHANGE, after)), None)) is not None:
         yield (volume := keys.short_at(pair[0], 1))
@@ -127,7 +130,7 @@ def changing_volumes(txn: ReadTxn) -> Iterator[int]:
 
 
 def begin(txn: WriteTxn, volume: int, change: ClassChange) -> None:
-    """Record a change, in place of any other of its slice."""
+    """Record a pending class change, replacing any earlier change of the same slice."""
     if txn.get(keys.slice_class(change.slice)) is None:
         record(txn, volume, change.slice, "", 0)
     txn.put(keys.class_change(volume, change.slice), _CHANGE.pack(codec.VERSION, change.size) + change.name.encode())
@@ -150,7 +153,7 @@ def _name(value: bytes, start: int) -> str:
 
 
 def leaving_store(settings: Mapping[str, object]) -> dict[str, int]:
-    """The change of a volume's settings when it no longer reads from its previous store."""
+    """Return the settings to update when a volume stops reading from its previous store. This voids its class records."""
     return {STORES_LEFT: _count(settings) + 1}
 
 

@@ -1,4 +1,4 @@
-"""Measures a *unit*: an entry that a rule with keep=N matches, with everything below it. The rule takes all of it or none."""
+"""Measures a *unit*: an entry that a rule with keep=N matches, with everything below it. The rule treats it as a whole."""
 
 from __future__ import annotations
 
@@ -16,27 +16,29 @@ from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 
-#: The leader keeps the inode numbers of a unit in memory while it removes it, and checks its owners' budgets in one step.
+#: The limits of a unit. The leader keeps a unit's inode numbers in memory while removing it, and checks the budgets of its
+#: owners in one step.
 ENTRIES_MAX: Final = 250_000
 OWNERS_MAX: Final = 1000
 
 
 class Unit:
-    """What `survey` has found at and below the entry `top`."""
+    """The statistics that `survey` collects for the entry `top` and everything below it."""
 
     def __init__(self, top: WalkedEntry) -> None:
         self.top: Final = top
         self.entries = self.size = 0
-        #: The files with data in its first two levels. Further down, their number varies even among complete checkpoints.
+        #: The number of non-empty files in the first two levels. Deeper down, the number varies even among complete
+        #: checkpoints.
         self.parts = 0
-        self.ctime_ns, self.mtime_ns, self.read_ns = top.inode.ctime_ns, top.inode.mtime_ns, 0  # the latest ones
+        self.ctime_ns, self.mtime_ns, self.read_ns = top.inode.ctime_ns, top.inode.mtime_ns, 0  # the latest in the unit
         self.largest = (0, 0, 0)  # the size, data version and mtime of its largest file
         self.owners: Final = set[tuple[int, int]]()
         self.is_protected = False  # something in it must not be removed
         self.digest = b""  # differs after any change or recorded read
 
     def afresh(self, txn: ReadTxn) -> Unit:
-        """The same unit, ready for another survey."""
+        """Return a new, unmeasured Unit for the same entry, with its inode reloaded."""
         value = txn.get(keys.inode(ino := self.top.inode.ino))
         return Unit(self.top if value is None else self.top._replace(inode=codec.decode_inode(ino, value)))
 
@@ -52,10 +54,10 @@ class Unit:
             inode, read_ns = entry.inode, 0
             if inode.is_dir:
                 self.is_protected |= txn.get(keys.policy(top.volume, inode.ino)) is not None
-                if (inside := walk.enter(txn, entry)) is not None:
-                    levels.append(walk.entries(txn, inside))
+                if (subdirectory := walk.enter(txn, entry)) is not None:
+                    levels.append(walk.entries(txn, subdirectory))
             if inode.is_reg:
-                # An access time arrives within a second, and the use map can take a minute.
+                # Consider the access time too, because it arrives within a second, whereas the use map can lag by a minute.
                 read_ns = max(uses.read_ns(inode.ino), inode.atime_ns if inode.atime_ns <= wall_ns else 0)
                 self.size += inode.size
                 self.largest = max(self.largest, (inode.size, inode.data_version, inode.mtime_ns))
@@ -74,21 +76,24 @@ class Unit:
     def modified_ns(self) -> int:
         return max(self.ctime_ns, self.top.directory.moved_ns)
 
-    def is_old(self, wanted: FileSelection, cutoffs: Cutoffs, *, counts_reads: bool = True) -> bool:
-        """Whether everything in the unit has the ages that a rule asks for. unmodified=0s asks for none, whatever the clock."""
+    def is_old(self, selection: FileSelection, cutoffs: Cutoffs, *, counts_reads: bool = True) -> bool:
+        """Whether everything in the unit is as old as `selection` requires. unmodified=0s holds even with a wrong clock."""
         used_ns = max(self.modified_ns, self.read_ns) if counts_reads else self.modified_ns
-        ages = (wanted.unmodified_ns or None, self.modified_ns), (wanted.unused_ns, used_ns)
+        ages = (selection.unmodified_ns or None, self.modified_ns), (selection.unused_ns, used_ns)
         return all(age_ns is None or stamp_ns < cutoffs.before(age_ns) for age_ns, stamp_ns in ages)
 
 
 def belongs_to(entry: WalkedEntry, uid: int) -> bool:
-    """Whether this user is root, or owns the entry or its directory. Users can supersede their own directories at will, which
-    must not remove what others keep further down."""
+    """Whether this user is root, or owns the entry or its directory.
+
+    Users can make their own directories superseded at will. Without this check, they could have a policy remove other users'
+    files further down.
+    """
     return uid in (0, entry.inode.uid, entry.directory.inode.uid)
 
 
 def holds_data(txn: ReadTxn, inode: Inode, files_min: int = 1) -> bool:
-    """Whether an entry has any data, and at least so many files."""
+    """Whether an entry has any data, and at least `files_min` files."""
     if not inode.is_dir:
         return inode.is_reg and inode.size > 0
     value = txn.get(keys.tree(inode.ino))
@@ -96,5 +101,5 @@ def holds_data(txn: ReadTxn, inode: Inode, files_min: int = 1) -> bool:
 
 
 def names_in_link(txn: ReadTxn, ino: int) -> list[bytes]:
-    """The names in the target of a symbolic link. The servers cannot resolve it, because they do not know the mountpoint."""
+    """Return the components of a symlink's target. The servers cannot resolve it, because they do not know the mountpoint."""
     return [name for name in (txn.get(keys.symlink(ino)) or b"").split(b"/") if name not in (b"", b".")]

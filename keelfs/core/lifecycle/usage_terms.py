@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Final
 
-#: Each range of the time since a file's last use, by the days at which it begins.
+#: The labels of the ranges of time since a file's last use, keyed by each range's lower bound in days.
 AGES_DAYS: Final = {
     0: "under 7 days",
     7: "7 to 30 days",
@@ -29,5 +29,5 @@ class BucketPart(StrEnum):
     BORROWED = "borrowed"
 
 
-#: These are not among the volume's own objects.
+#: The bytes of these parts are not stored in the volume's own objects.
 OUTSIDE_BUCKET: Final = (BucketPart.INLINE, BucketPart.BORROWED)

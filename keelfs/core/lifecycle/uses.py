@@ -1,4 +1,4 @@
-"""Tells when files were last read (docs/internals/last-use.md)."""
+"""Looks up when files were last read (docs/internals/last-use.md)."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from keelfs.core.txn import ReadTxn
 
 
 class UseMap:
-    """Reads the days of one volume. An inode of a snapshot stands for the live one. Methods raise CorruptState."""
+    """Reads one volume's use map. An inode in a snapshot maps to its live inode. Methods raise CorruptState."""
 
     def __init__(self, txn: ReadTxn, volume: int) -> None:
         self._txn = txn
         self._volume = volume
 
     def day(self, ino: int) -> int:
-        """The day on which the file was last read; 0 if it never was."""
+        """Return the day on which the file was last read, or 0 if it never was."""
         return day_of(self._txn, self._volume, split(ino)[1])
 
     def read_ns(self, ino: int) -> int:
-        """The end of the day (UTC) on which the file was last read; 0 if it never was."""
+        """Return the end of the day (UTC) on which the file was last read, or 0 if it never was."""
         day = self.day(ino)
         return day and (day + 1) * DAY_NS
 
     def unrecorded(self, inodes: Iterable[int], wall_ns: int) -> tuple[Ino, ...]:
-        """The live numbers of those inodes whose read at this time would change the map."""
+        """Return the live inode numbers of the files in `inodes` for which a read at `wall_ns` would change the map."""
         today, live = day_at(wall_ns), sorted({split(ino)[1] for ino in inodes})
         return tuple([Ino(ino) for ino in live if self.day(ino) != today and self._is_file(ino)])
 

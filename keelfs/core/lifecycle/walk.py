@@ -19,7 +19,7 @@ from keelfs.core.txn import ReadTxn
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class WalkedDirectory:
-    """A directory that a walk has entered. `moved_ns`: when it, or one above it, was last moved to another directory."""
+    """A directory that a walk has entered. `moved_ns` is when it or an ancestor was last moved to another directory."""
 
     inode: Inode
     moved_ns: int
@@ -30,10 +30,10 @@ class WalkedDirectory:
     @property
     def path(self) -> bytes:
         """The path from the top of the walk, with a slash after each name."""
-        names, at = [b""], self
-        while at.above is not None:
-            names.append(at.name)
-            at = at.above
+        names, directory = [b""], self
+        while directory.above is not None:
+            names.append(directory.name)
+            directory = directory.above
         return b"/".join(reversed(names))
 
 
@@ -56,17 +56,18 @@ def top(txn: ReadTxn, directory: Inode) -> WalkedDirectory:
 
 def enter(txn: ReadTxn, entry: WalkedEntry) -> WalkedDirectory | None:
     """Enter a subdirectory. Returns None if it was removed, or moved elsewhere."""
-    value, above = txn.get(keys.tree(entry.inode.ino)), entry.directory
-    if value is None or (account := codec.decode_account(value)).parent != above.inode.ino:
+    value = txn.get(keys.tree(entry.inode.ino))
+    parent = entry.directory
+    if value is None or (account := codec.decode_account(value)).parent != parent.inode.ino:
         return None
-    return WalkedDirectory(entry.inode, max(above.moved_ns, account.moved_ns), above, entry.name, entry.cookie)
+    return WalkedDirectory(entry.inode, max(parent.moved_ns, account.moved_ns), parent, entry.name, entry.cookie)
 
 
 def entries(txn: ReadTxn, directory: WalkedDirectory) -> Iterator[WalkedEntry]:
-    """The entries that a directory had when the walk found it, in the order of their cookies."""
-    for key, listed in Paged(txn).scan(keys.listings(directory.inode.ino)):
+    """Yield the entries that a directory had when the walk found it, in the order of their cookies."""
+    for key, listing in Paged(txn).scan(keys.listings(directory.inode.ino)):
         if (cookie := keys.number_at(key, 9)) >= directory.inode.next_cookie:
-            return  # or a busy writer could keep the walk here forever
-        ino, _, name = codec.decode_listing(listed)
+            return  # otherwise a busy writer could keep the walk in this directory forever
+        ino, _, name = codec.decode_listing(listing)
         if (value := txn.get(keys.inode(ino))) is not None and not (inode := codec.decode_inode(ino, value)).flags & TRASH:
             yield WalkedEntry(directory, name, cookie, inode)

@@ -1,1 +1,1 @@
-"""File locks: their rules as values, and their records in the state."""
+"""File locks and claims: the locking rules as pure values, and their records in the state."""

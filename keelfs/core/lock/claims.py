@@ -25,7 +25,7 @@ def of_session(txn: ReadTxn, session: int) -> Iterator[int]:
 
 
 def set_claims(txn: WriteTxn, _ctx: Context, op: SetClaims) -> Result:
-    """Add and remove claims. ESTALE if the session is not open."""
+    """Add and remove claims. Raises ESTALE if the session is not open."""
     acked = txn.get(keys.session_acked(op.session))
     if acked is None or codec.decode_acked(acked).dormant:
         raise FsError(errno.ESTALE, f"session {op.session} is not open")
@@ -37,7 +37,10 @@ def set_claims(txn: WriteTxn, _ctx: Context, op: SetClaims) -> Result:
 
 
 def add_new_directories(txn: WriteTxn, item: Item, result: Result) -> None:
-    """Claim the directories that a change has made with a lease. Those from a journal inherit the claim on their parent."""
+    """Claim the new directories that the session may lease.
+
+    A journaled mkdir inherits the claim on its parent. Any other mkdir claims its directory only if it sets `claims`.
+    """
     for step, part in zip(steps_of(item.op), result.parts or (result,), strict=True):
         if type(step) is MkDir and (exists(txn, item.session, step.parent) if item.at_ns else step.claims):
             assert part.inode is not None

@@ -1,7 +1,7 @@
 """allocate_ids: allocate inode or slice numbers to a session. Result: first, count.
 
 Both kinds are stored per session. An inode number leaves its range when it is used. A slice range stays until the session
-returns it or ends (slice_allocations.py). Unused numbers are lost; there are enough.
+returns it or ends (slice_allocations.py). Unused numbers are never allocated again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _COUNTERS: Final = {INODE_IDS: keys.NEXT_INO, SLICE_IDS: keys.NEXT_SLICE}
 def apply(txn: WriteTxn, ctx: Context, op: AllocateIds) -> Result:
     counter = _COUNTERS.get(op.kind)
     if counter is None or not 0 < op.count <= COUNT_MAX:
-        raise FsError(errno.EINVAL, f"allocation of {op.count} numbers of kind {op.kind}")
+        raise FsError(errno.EINVAL, f"cannot allocate {op.count} numbers of kind {op.kind}")
     first = numbers.next_free(txn, counter, op.count)
     if op.kind == SLICE_IDS and first + op.count > 1 << ORIGIN_SHIFT:
         raise FsError(errno.ENOSPC, "no slice numbers are left")

@@ -1,7 +1,8 @@
-"""change_classes: record that changes of storage classes begin or end. Result: count, the changes that have begun.
+"""change_classes: record the start or end of changes of storage class. Result: count (the changes that were started).
 
-A change begins only if its chunk still holds the slice, so no record outlasts its objects. A recall replaces a move that is
-under way, but a move replaces nothing. Ending a change that was replaced, or whose slice was deleted, does nothing.
+A change starts only if its chunk still refers to the slice, so no record outlives its objects. A recall supersedes a move that
+is in progress, but a move never supersedes another change. Ending a change that was superseded, or whose slice was deleted,
+does nothing.
 """
 
 from __future__ import annotations
@@ -30,17 +31,17 @@ def apply(txn: WriteTxn, ctx: Context, op: ChangeClasses) -> Result:
             slice_classes.record(txn, op.volume, slice_id, name, ctx.wall_ns)
     for slice_id in op.dropped:
         _end(txn, op, slice_id)
-    begun = 0
+    started_count = 0
     for slice_id, size, chunk in zip(op.begun, op.sizes, op.chunks, strict=True):
         is_busy = op.storage_class and slice_classes.change_of(txn, op.volume, slice_id) is not None
-        if not is_busy and _holds(txn, op.volume, chunk, slice_id):
+        if not is_busy and _chunk_has_slice(txn, op.volume, chunk, slice_id):
             slice_classes.begin(txn, op.volume, ClassChange(slice_id, size, op.storage_class))
-            begun += 1
-    return Result(count=begun)
+            started_count += 1
+    return Result(count=started_count)
 
 
 def _end(txn: WriteTxn, op: ChangeClasses, slice_id: int) -> bool:
-    """Delete a slice's change, if it is the one that the operation means."""
+    """Delete a slice's pending change if its target is the operation's storage class. Return whether it was deleted."""
     change = slice_classes.change_of(txn, op.volume, slice_id)
     if change is None or change.name != op.storage_class:
         return False
@@ -48,7 +49,7 @@ def _end(txn: WriteTxn, op: ChangeClasses, slice_id: int) -> bool:
     return True
 
 
-def _holds(txn: ReadTxn, volume: int, key: bytes, slice_id: int) -> bool:
+def _chunk_has_slice(txn: ReadTxn, volume: int, key: bytes, slice_id: int) -> bool:
     if (value := txn.get(key)) is None or volumes.of_key(txn, key, value) != volume:
         return False
     return extents.holds(history.chunk_of(key, value) or extents.EMPTY, slice_id)

@@ -1,4 +1,4 @@
-"""clone: give a completed copy its name. Result: inode (the copy's top), parent, first: the entry's cookie, count: inodes.
+"""clone: link a completed copy into a directory. Result: inode (the copy's root), parent, first (the cookie), count (inodes).
 
 grow_clone made the copy for the same session and seq, from the state at one index. It was invisible until now and appears as a
 whole. If the operation is refused, the copy stays without a name and is dropped. EDQUOT if it exceeds the directories' limits,
@@ -28,7 +28,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Clone) -> Result:
         raise FsError(errno.ENOENT, f"no copy was made for seq {ctx.seq}")
     clone = codec.decode_clone(value)
     if clone.volume != parent.volume:
-        raise FsError(errno.EXDEV, f"directory {parent.ino} is of another volume")
+        raise FsError(errno.EXDEV, f"directory {parent.ino} belongs to another volume")
     if clone.first in ctx.accounting.above(parent.ino):
         raise FsError(errno.EINVAL, f"directory {parent.ino} was moved into the copy")
     top = load(txn, clone.first)

@@ -1,24 +1,24 @@
 """commit_slices: add written data to a file. Result: inode.
 
-The slices are written over the file in order. Their numbers are allocated to the session (EINVAL for a number that is not, or
-that was committed elsewhere), and their objects are durable. One slice may supply several ranges
-of a chunk, because small writes share an object. Slice 0 makes a hole; a hole also extends the file to its end. Orphans accept
-writes, since a client has them open. Immutable files do not (EPERM), even through descriptors opened before.
+The slices overwrite the file in order. Their objects must be durable, and their numbers allocated to the session (EINVAL for a
+number that is not, or that was committed elsewhere). One slice may supply several ranges of a chunk, because small writes share
+an object. Slice 0 makes a hole, which extends the file if it ends beyond the file's size. Orphans accept writes, since a client
+has them open. Immutable files do not (EPERM), even through descriptors opened earlier.
 
-With `append`, the first slice begins at the end of the file. The client places it at the end it knows; if others have changed
-the size since, all slices move by the difference. A slice that then crosses the end of a chunk is in both chunks.
+With `append`, the first slice begins at the end of the file. The client positions it at the size that it knows. If other
+clients have changed the size since, all slices move by the difference. A slice that then crosses a chunk boundary belongs to
+both chunks. Inline slices that have moved, or lie beyond INLINE_REACH, may fill a chunk up to INLINE_CHUNK_MAX inline bytes.
+Beyond that, the result is EOPNOTSUPP, and the client must write them to objects.
 
-Inline slices that have moved, or lie beyond INLINE_REACH, may fill a chunk up to INLINE_CHUNK_MAX inline bytes (EOPNOTSUPP:
-write them to objects).
-
-A pack is a slice that holds the data of several files. The first commit of a pack is an ordinary one. The others set `joins`,
-and their chunk becomes a further owner. EINVAL unless the pack has an owner, and the bytes follow all that were committed.
+A pack is a slice that holds the data of several files. The first commit of a pack is an ordinary one. Later commits set
+`joins`, and their chunk becomes an additional owner. EINVAL unless the pack has an owner, and the range comes after all ranges
+committed so far.
 
 With `spills`, a client that cannot reach the object store commits up to SPILL_MAX bytes inline (EINVAL in a volume without
-inline data, unless it is encrypted). No commit takes a chunk beyond SPILL_CHUNK_MAX inline bytes (EOPNOTSUPP).
+inline data, unless it is encrypted). No commit may leave more than SPILL_CHUNK_MAX inline bytes in a chunk (EOPNOTSUPP).
 
-EFBIG if a chunk would exceed its limits: compact it. E2BIG if several chunks are more work together than about two full ones:
-commit them separately.
+EFBIG if a chunk would exceed its limits, so that it must be compacted first. E2BIG if the commit spans several chunks and is
+more work than about two full ones, so that they must be committed separately.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 _CHUNKS_MAX: Final = FILE_SIZE_MAX // CHUNK_BYTES
-#: A chunk is as much work as this many of its extents. The limit allows an append that crosses the end of a chunk.
+#: The fixed cost of a chunk, measured in extents. _WORK_MAX is large enough for an append that crosses a chunk boundary.
 _CHUNK_WORK: Final = 128
 _WORK_MAX: Final = 2 * (EXTENTS_MAX + _CHUNK_WORK)
 
 
-class _Laid(NamedTuple):
+class _Layout(NamedTuple):
     """The result of writing the slices: changed chunks, freed slices, inline data to store."""
 
     chunks: dict[int, bytes]
@@ -76,45 +76,48 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     contents.require_regular(inode)
     if inode.flags:
         require_mutable(inode)
-    new, joined = _require_slices(op.slices)
+    uses, has_joins = _require_slices(op.slices)
     settings = ctx.accounting.settings(inode.volume)
     _require_inline_limits(txn, op.slices, inode.volume, settings, op.spills)
     try:
-        pages = slice_allocations.prepare(txn, ctx.session, new) if new else {}
+        pages = slice_allocations.prepare(txn, ctx.session, uses) if uses else {}
     except FsError:
         rest = _without_repeated(txn, ctx, inode, op.slices)
         if op.append or len(rest) == len(op.slices):
             raise
         return apply(txn, ctx, replace(op, slices=rest))
-    for one in op.slices if settings.slices_min else ():
-        if one.slice and not (one.joins or one.data):
-            slice_allocations.require_in_store(settings, one.slice)
+    if settings.slices_min:
+        for new_slice in op.slices:
+            if new_slice.slice and not (new_slice.joins or new_slice.data):
+                slice_allocations.require_in_store(settings, new_slice.slice)
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
-    if op.extends and any(one.chunk * CHUNK_BYTES + one.pos < inode.size for one in slices):
+    if op.extends and any(new_slice.chunk * CHUNK_BYTES + new_slice.pos < inode.size for new_slice in slices):
         raise FsError(errno.EPERM, f"only appends are allowed, and inode {inode.ino} has {inode.size} bytes already")
-    before = _chunks(txn, inode, slices)
-    laid = _lay(before, inode.size, slices)
-    if laid.inline and inode.allocated:  # a first commit is within both limits
-        end = max([new.chunk * CHUNK_BYTES + new.pos + new.length for new in slices if new.data])
-        is_near = slices is op.slices and end <= INLINE_REACH * settings.inline_bytes
-        _require_inline_capacity(laid, SPILL_CHUNK_MAX if op.spills or is_near else INLINE_CHUNK_MAX)
-    gained = _further_owners(before, slices) if joined or slices is not op.slices else ()
+    old_chunks = _chunks(txn, inode, slices)
+    layout = _lay_out(old_chunks, inode.size, slices)
+    if layout.inline and inode.allocated:  # a first commit is within both limits
+        end = max([new_slice.chunk * CHUNK_BYTES + new_slice.pos + new_slice.length for new_slice in slices if new_slice.data])
+        is_near_start = slices is op.slices and end <= INLINE_REACH * settings.inline_bytes
+        _require_inline_capacity(layout, SPILL_CHUNK_MAX if op.spills or is_near_start else INLINE_CHUNK_MAX)
+    shared_slices = _further_owners(old_chunks, slices) if has_joins or slices is not op.slices else ()
     mtime_ns = op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0  # the clock may have been corrected since the write
-    decided = contents.prepare(txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=mtime_ns)
-    for slice_id, data in laid.inline.items():
+    update = contents.prepare(
+        txn, ctx, inode, size=layout.size, more=layout.allocated, kill_priv=op.kill_priv, mtime_ns=mtime_ns
+    )
+    for slice_id, data in layout.inline.items():
         txn.put(keys.inline(slice_id), data)
-    for one in slices:
-        if one.digests and one.slice and not (one.joins or one.data):
-            digests.keep(txn, inode.volume, one.slice, one.size, one.digests)
-            _keep_class(txn, ctx, inode.volume, one)
+    for new_slice in slices:
+        if new_slice.digests and new_slice.slice and not (new_slice.joins or new_slice.data):
+            digests.keep(txn, inode.volume, new_slice.slice, new_slice.size, new_slice.digests)
+            _record_class(txn, ctx, inode.volume, new_slice)
     slice_allocations.write(txn, pages)
-    if gained or laid.freed:
-        share(txn, gained)
-        release(txn, ctx, inode.volume, laid.freed)
-    for index, value in laid.chunks.items():
+    if shared_slices or layout.freed:
+        share(txn, shared_slices)
+        release(txn, ctx, inode.volume, layout.freed)
+    for index, value in layout.chunks.items():
         put_chunk(txn, inode, index, value)
-    contents.write(txn, ctx, decided)
-    return Result(0, "", decided.inode)
+    contents.write(txn, ctx, update)
+    return Result(0, "", update.inode)
 
 
 def write_whole(
@@ -132,151 +135,173 @@ def write_whole(
     elif not data.joins:
         slice_allocations.require_in_store(settings, data.slice)
         digests.keep(txn, volume, data.slice, data.size, data.digests)
-        _keep_class(txn, ctx, volume, data)
+        _record_class(txn, ctx, volume, data)
     value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
     txn.put(keys.chunk(ino, 0), value)
     return uses, allocated
 
 
-def _keep_class(txn: WriteTxn, ctx: Context, volume: int, new: NewSlice) -> None:
-    """Record the class of a new slice. A wrong class is ignored, because a refusal would lose the data."""
-    if new.storage_class and new_data.is_allowed(txn, volume, new.storage_class):
-        slice_classes.keep(txn, volume, new.slice, new.storage_class, ctx.now_ns)
+def _record_class(txn: WriteTxn, ctx: Context, volume: int, new_slice: NewSlice) -> None:
+    """Record the class of a new slice. A class that is not allowed is ignored, because a refusal would lose the data."""
+    if new_slice.storage_class and new_data.is_allowed(txn, volume, new_slice.storage_class):
+        slice_classes.keep(txn, volume, new_slice.slice, new_slice.storage_class, ctx.now_ns)
 
 
 def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[NewSlice, ...]) -> tuple[NewSlice, ...]:
-    """A client that has given up waiting for a commit sends its slices again, perhaps with further ones. Leave out those that
-    their chunks have already, and the holes before them."""
+    """Return the slices without those that are already in their chunks, and without the holes that precede these.
+
+    This handles retries: a client whose commit has timed out sends its slices again, possibly with additional ones.
+    """
     allocated = slice_allocations.of_session(txn, ctx.session)
-    held = {index: extents.numbers(value) for index, value in _chunks(txn, inode, slices).items()}
+    slices_by_chunk = {index: extents.numbers(value) for index, value in _chunks(txn, inode, slices).items()}
     rest: list[NewSlice] = []
-    for new in slices:
-        is_own = not new.joins and slice_allocations.range_of(allocated, new.slice) is not None
-        if is_own and new.slice in held[new.chunk]:
-            rest = [one for one in rest if one.slice]
+    for new_slice in slices:
+        is_own = not new_slice.joins and slice_allocations.range_of(allocated, new_slice.slice) is not None
+        if is_own and new_slice.slice in slices_by_chunk[new_slice.chunk]:
+            rest = [earlier for earlier in rest if earlier.slice]
         else:
-            rest.append(new)
+            rest.append(new_slice)
     return tuple(rest)
 
 
 def _require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[SliceUse], bool]:
-    """The use of each slice, and whether any is a join. EINVAL for invalid slices, EFBIG beyond the largest file size."""
+    """Validate the slices. Return the used range of each, and whether any of them joins a pack.
+
+    Raises EINVAL for an invalid slice, and EFBIG beyond the maximum file size.
+    """
     seen: dict[int, NewSlice] = {}
     uses: dict[int, SliceUse] = {}
-    joined = False
-    for new in slices:
-        if new.chunk >= _CHUNKS_MAX:
+    has_joins = False
+    for new_slice in slices:
+        if new_slice.chunk >= _CHUNKS_MAX:
             raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
-        if new.length < 1 or new.pos + new.length > CHUNK_BYTES:
-            raise FsError(errno.EINVAL, f"{new.length} bytes at {new.pos} are not within a chunk")
-        if not new.slice:
-            if new.data or new.joins:
-                raise FsError(errno.EINVAL, "a hole has no bytes")
+        if new_slice.length < 1 or new_slice.pos + new_slice.length > CHUNK_BYTES:
+            raise FsError(errno.EINVAL, f"{new_slice.length} bytes at {new_slice.pos} are not within a chunk")
+        if not new_slice.slice:
+            if new_slice.data or new_slice.joins:
+                raise FsError(errno.EINVAL, "a hole cannot have data or join a pack")
             continue
-        first = seen.get(new.slice)
+        first = seen.get(new_slice.slice)
         if first is None:
-            seen[new.slice] = new
-        elif new.data or first.data or (first.chunk, first.size, first.joins) != (new.chunk, new.size, new.joins):
-            raise FsError(errno.EINVAL, f"slice {new.slice} comes twice: inline, or with another chunk, size or `joins`")
-        if new.size > CHUNK_BYTES or new.off + new.length > new.size:
-            raise FsError(errno.EINVAL, f"slice {new.slice} of {new.size} bytes has no {new.length} at {new.off}")
-        start, end = new.off, new.size if new.data else new.off + new.length  # an inline slice is never a pack
+            seen[new_slice.slice] = new_slice
+        elif (
+            new_slice.data
+            or first.data
+            or (first.chunk, first.size, first.joins) != (new_slice.chunk, new_slice.size, new_slice.joins)
+        ):
+            raise FsError(errno.EINVAL, f"repeated slice {new_slice.slice} is inline, or differs in chunk, size or `joins`")
+        if new_slice.size > CHUNK_BYTES or new_slice.off + new_slice.length > new_slice.size:
+            raise FsError(
+                errno.EINVAL,
+                f"slice {new_slice.slice} of size {new_slice.size}: invalid range of {new_slice.length} at {new_slice.off}",
+            )
+        start = new_slice.off
+        end = new_slice.size if new_slice.data else new_slice.off + new_slice.length  # an inline slice is never a pack
         if first is not None:
-            start, end = min(start, uses[new.slice].start), max(end, uses[new.slice].end)
-        uses[new.slice] = SliceUse(new.slice, new.size, start, end, new.joins)
-        joined |= new.joins
-    return uses.values(), joined
+            start, end = min(start, uses[new_slice.slice].start), max(end, uses[new_slice.slice].end)
+        uses[new_slice.slice] = SliceUse(new_slice.slice, new_slice.size, start, end, new_slice.joins)
+        has_joins |= new_slice.joins
+    return uses.values(), has_joins
 
 
 def _require_inline_limits(
     txn: ReadTxn, slices: Sequence[NewSlice], volume: int, settings: StateSettings, spills: bool
 ) -> None:
     """Raise EINVAL for inline slices that are too large, and for spills too far into the file."""
-    each, left = settings.inline_bytes, INLINE_MAX
+    slice_limit, bytes_left = settings.inline_bytes, INLINE_MAX
     if spills:
-        if not each and not encoding.accepts_spills(txn, volume):
+        if not slice_limit and not encoding.accepts_spills(txn, volume):
             raise FsError(errno.EINVAL, "the volume keeps no data in the metadata: its inline_bytes is 0")
-        each = left = SPILL_MAX
-    for new in slices:
-        if not new.data:
+        slice_limit = bytes_left = SPILL_MAX
+    for new_slice in slices:
+        if not new_slice.data:
             continue
-        left -= len(new.data)
-        if len(new.data) != new.size or new.size > each or left < 0 or new.joins:
-            raise FsError(errno.EINVAL, f"slice {new.slice}: {len(new.data)} inline bytes of {new.size} are not allowed")
-        if spills and (new.chunk or new.pos + new.length > SPILL_MAX):
-            raise FsError(errno.EINVAL, f"slice {new.slice}: spills are for the start of a file only")
+        bytes_left -= len(new_slice.data)
+        if len(new_slice.data) != new_slice.size or new_slice.size > slice_limit or bytes_left < 0 or new_slice.joins:
+            raise FsError(
+                errno.EINVAL, f"slice {new_slice.slice}: {len(new_slice.data)} inline bytes of {new_slice.size} are not allowed"
+            )
+        if spills and (new_slice.chunk or new_slice.pos + new_slice.length > SPILL_MAX):
+            raise FsError(errno.EINVAL, f"slice {new_slice.slice}: spills are for the start of a file only")
 
 
 def _moved_to_end(slices: tuple[NewSlice, ...], size: int) -> tuple[NewSlice, ...]:
-    """The appended slices at their positions in a file of `size` bytes. A slice that crosses the end of a chunk is split in
-    two."""
-    if len({(new.slice, new.off) for new in slices}) < len(slices) or not all(new.slice for new in slices):
-        raise FsError(errno.EINVAL, "what is appended has neither holes nor ranges that come twice")
-    expected = min([new.chunk * CHUNK_BYTES + new.pos for new in slices], default=size)
+    """Move appended slices to the end of a file of `size` bytes. A slice that crosses a chunk boundary is split in two."""
+    has_duplicates = len({(new_slice.slice, new_slice.off) for new_slice in slices}) < len(slices)
+    if has_duplicates or not all(new_slice.slice for new_slice in slices):
+        raise FsError(errno.EINVAL, "an append cannot contain holes or repeated ranges")
+    expected = min([new_slice.chunk * CHUNK_BYTES + new_slice.pos for new_slice in slices], default=size)
     if expected == size:
         return slices
     moved: list[NewSlice] = []
-    for new in slices:
-        chunk, pos = divmod(new.chunk * CHUNK_BYTES + new.pos + size - expected, CHUNK_BYTES)
-        fits = min(new.length, CHUNK_BYTES - pos)
-        moved.append(replace(new, chunk=chunk, pos=pos, length=fits))
-        if fits < new.length:
-            moved.append(replace(new, chunk=chunk + 1, pos=0, off=new.off + fits, length=new.length - fits))
-    if max([new.chunk for new in moved]) >= _CHUNKS_MAX:
+    for new_slice in slices:
+        chunk, pos = divmod(new_slice.chunk * CHUNK_BYTES + new_slice.pos + size - expected, CHUNK_BYTES)
+        head_length = min(new_slice.length, CHUNK_BYTES - pos)
+        moved.append(replace(new_slice, chunk=chunk, pos=pos, length=head_length))
+        if head_length < new_slice.length:
+            moved.append(
+                replace(
+                    new_slice, chunk=chunk + 1, pos=0, off=new_slice.off + head_length, length=new_slice.length - head_length
+                )
+            )
+    if max([new_slice.chunk for new_slice in moved]) >= _CHUNKS_MAX:
         raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
     return tuple(moved)
 
 
-def _further_owners(before: dict[int, bytes], slices: Sequence[NewSlice]) -> list[Held]:
-    """Each slice once for every chunk that becomes an owner of it, except for the first owner of a new slice."""
-    gained: list[Held] = []
+def _further_owners(old_chunks: dict[int, bytes], slices: Sequence[NewSlice]) -> list[Held]:
+    """Return the slices that gain an owner, once for each new owning chunk. The first owner of a new slice is not counted."""
+    shared_slices: list[Held] = []
     owned: set[int] = set()
-    held = {index: extents.numbers(value) for index, value in before.items()}
-    for new in {(one.chunk, one.slice): one for one in slices if one.slice}.values():
-        is_further = new.slice not in held[new.chunk] if new.joins else new.slice in owned
+    slices_by_chunk = {index: extents.numbers(value) for index, value in old_chunks.items()}
+    for new_slice in {(new_slice.chunk, new_slice.slice): new_slice for new_slice in slices if new_slice.slice}.values():
+        is_further = new_slice.slice not in slices_by_chunk[new_slice.chunk] if new_slice.joins else new_slice.slice in owned
         if is_further:
-            gained.append(Held(new.slice, new.size, bool(new.data)))
-        owned.add(new.slice)
-    return gained
+            shared_slices.append(Held(new_slice.slice, new_slice.size, bool(new_slice.data)))
+        owned.add(new_slice.slice)
+    return shared_slices
 
 
-def _require_inline_capacity(laid: _Laid, limit: int) -> None:
+def _require_inline_capacity(layout: _Layout, limit: int) -> None:
     """Check that the inline data of each chunk fits in one answer."""
-    for index, value in laid.chunks.items():
+    for index, value in layout.chunks.items():
         if extents.inline_bytes(value) > limit:
             raise FsError(errno.EOPNOTSUPP, f"chunk {index} would hold more than {limit} bytes in the metadata")
 
 
 def _chunks(txn: ReadTxn, inode: Inode, slices: Sequence[NewSlice]) -> dict[int, bytes]:
-    """The extents of the chunks that the slices go to."""
-    found: dict[int, bytes] = {}
+    """Return the encoded extents of each chunk that the slices write to, by chunk index. E2BIG if they are too much work."""
+    chunks: dict[int, bytes] = {}
     work = 0
-    for new in slices:
-        if new.chunk not in found:
-            value = found[new.chunk] = chunk_at(txn, inode, new.chunk)
+    for new_slice in slices:
+        if new_slice.chunk not in chunks:
+            value = chunks[new_slice.chunk] = chunk_at(txn, inode, new_slice.chunk)
             work += _CHUNK_WORK + len(value) // extents.RECORD_BYTES
-            if work > _WORK_MAX and len(found) > 1:
+            if work > _WORK_MAX and len(chunks) > 1:
                 raise FsError(errno.E2BIG, "too many chunks or extents for one commit; commit fewer chunks at a time")
-    return found
+    return chunks
 
 
-def _lay(before: dict[int, bytes], size: int, slices: Sequence[NewSlice]) -> _Laid:
-    written: dict[int, list[Extent]] = {}
+def _lay_out(old_chunks: dict[int, bytes], size: int, slices: Sequence[NewSlice]) -> _Layout:
+    """Compute the effect of writing the slices over the chunks of a file of `size` bytes, without storing anything."""
+    new_extents: dict[int, list[Extent]] = {}
     inline: dict[int, bytes] = {}
-    for new in slices:
-        written.setdefault(new.chunk, []).append(Extent(new.pos, new.length, new.slice, new.off, new.size, bool(new.data)))
-        size = max(size, new.chunk * CHUNK_BYTES + new.pos + new.length)
-        if new.data:
-            inline[new.slice] = new.data
+    for new_slice in slices:
+        new_extents.setdefault(new_slice.chunk, []).append(
+            Extent(new_slice.pos, new_slice.length, new_slice.slice, new_slice.off, new_slice.size, bool(new_slice.data))
+        )
+        size = max(size, new_slice.chunk * CHUNK_BYTES + new_slice.pos + new_slice.length)
+        if new_slice.data:
+            inline[new_slice.slice] = new_slice.data
     chunks: dict[int, bytes] = {}
     freed: list[Held] = []
     allocated = 0
-    for index, old in before.items():
-        value, ended = extents.splice(old, *written[index])
+    for index, old in old_chunks.items():
+        value, freed_in_chunk = extents.splice(old, *new_extents[index])
         extents.require_capacity(index, old, value)
         chunks[index] = value
-        freed += ended
+        freed += freed_in_chunk
         allocated += extents.growth(index, old, value)
     if len(freed) > CHUNK_SLICES_MAX and len(chunks) > 1:
         raise FsError(errno.E2BIG, f"the commit would free {len(freed)} slices; commit fewer chunks at a time")
-    return _Laid(chunks, freed, inline, allocated, size)
+    return _Layout(chunks, freed, inline, allocated, size)

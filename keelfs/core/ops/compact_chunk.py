@@ -8,8 +8,8 @@ since, the operation is refused (EAGAIN) and changes nothing. Equal extents of i
 written, cut, shared or compacted in between. Extents with data cover each replaced range without a gap, so holes stay holes.
 The same operation releases the old slices.
 
-With `fills`, holes and zeros within a range become data, because a chunk of tiny scattered pieces gets simpler in no other way.
-This counts as a write: it is charged, changes times and versions, clears privileges, and its result has the inode.
+With `fills`, holes and zeros within a range become data, because that is the only way to simplify a chunk of tiny scattered
+extents. This counts as a write: it is charged, changes times and versions, clears privileges, and its result has the inode.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent
 from keelfs.core.tree import contents
 from keelfs.core.txn import WriteTxn
 
-#: Extents that one operation may replace or skip: some 10 ms of the server's time.
+#: The most extents that one operation may replace or skip. They take about 10 ms of the server's time.
 EXTENTS_MAX: Final = 1 << 12
 
 
@@ -41,29 +41,30 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     old = require_unchanged(value, op, start, end)
     if op.fills and op.chunk * CHUNK_BYTES + end > inode.size:
         raise FsError(errno.EINVAL, f"byte {end} of chunk {op.chunk} is beyond the end of the file")
-    row = _laid(old, op)
+    new_extents = _compacted_extents(old, op)
     slice_allocations.require_in_store(ctx.accounting.settings(inode.volume), op.slice)
     pages = slice_allocations.prepare(txn, ctx.session, [SliceUse(op.slice)])
-    after = extents.replace(value, start, end, row)
+    after = extents.replace(value, start, end, new_extents)
     if len(after.value) > len(value):
         raise FsError(errno.EINVAL, f"chunk {op.chunk} of inode {op.ino} would have more extents than before")
     extents.require_capacity(op.chunk, value, after.value)
-    more, written = extents.growth(op.chunk, value, after.value), None
+    growth = extents.growth(op.chunk, value, after.value)
+    update = None
     if op.fills:
         require_mutable(inode)
-        written = contents.prepare(txn, ctx, inode, size=inode.size, more=more, kill_priv=True)
-        contents.write(txn, ctx, written)
+        update = contents.prepare(txn, ctx, inode, size=inode.size, more=growth, kill_priv=True)
+        contents.write(txn, ctx, update)
     else:
-        contents.credit(txn, ctx, inode, more)
+        contents.credit(txn, ctx, inode, growth)
     slice_allocations.write(txn, pages)
     digests.keep(txn, inode.volume, op.slice, sum(length for _, length in op.ranges), op.digests)
     release(txn, ctx, inode.volume, after.freed)
     put_chunk(txn, inode, op.chunk, after.value)
-    return Result(inode=written and written.inode, count=(len(value) - len(after.value)) // extents.RECORD_BYTES)
+    return Result(inode=update and update.inode, count=(len(value) - len(after.value)) // extents.RECORD_BYTES)
 
 
 def require_unchanged(value: bytes, op: CompactChunk, start: int, end: int) -> list[Extent]:
-    """The extents of a range of the chunk. EAGAIN unless they are those that the client has copied."""
+    """Return the extents in a range of the chunk. Raises EAGAIN if they have changed since the client copied them."""
     if (count := len(extents.indexes(value, start, end))) > EXTENTS_MAX:
         raise FsError(errno.E2BIG, f"{count} extents at a time; the limit is {EXTENTS_MAX}")
     old = extents.within(value, start, end)
@@ -72,40 +73,44 @@ def require_unchanged(value: bytes, op: CompactChunk, start: int, end: int) -> l
     return old
 
 
-def digest(row: list[Extent]) -> bytes:
+def digest(range_extents: list[Extent]) -> bytes:
     """A digest of the extents of a range: SHA-256 of their records, as defined in protos/meta.proto."""
-    return hashlib.sha256(extents.encode(row)[1:]).digest()
+    return hashlib.sha256(extents.encode(range_extents)[1:]).digest()
 
 
 def require_ranges(op: CompactChunk) -> tuple[int, int]:
-    """The first byte of the first range and the end of the last one. EINVAL unless the ranges are in order and in a chunk."""
-    at = size = 0
+    """Return the start of the first range and the end of the last. Raises EINVAL unless they are sorted and within a chunk."""
+    end = size = 0
     for pos, length in op.ranges:
-        if pos < at or length < 1:
-            raise FsError(errno.EINVAL, f"{length} bytes at {pos} overlap the range before, or are none")
-        at = pos + length
+        if pos < end or length < 1:
+            raise FsError(errno.EINVAL, f"the range of {length} bytes at {pos} is empty or overlaps the previous one")
+        end = pos + length
         size += length
-    if not size or at > CHUNK_BYTES:
-        raise FsError(errno.EINVAL, f"{size} bytes up to {at} are not in a chunk")
-    return op.ranges[0][0], at
+    if not size or end > CHUNK_BYTES:
+        raise FsError(errno.EINVAL, f"{size} bytes up to {end} are not in a chunk")
+    return op.ranges[0][0], end
 
 
-def _laid(old: list[Extent], op: CompactChunk) -> list[Extent]:
-    """The new extents of the range: the ranges to replace, from the new slice, and the old extents between them."""
+def _compacted_extents(old: list[Extent], op: CompactChunk) -> list[Extent]:
+    """Return the extents after compaction: one from the new slice for each replaced range, and the old extents in between."""
     size = sum(length for _, length in op.ranges)
-    row: list[Extent] = []
+    new_extents: list[Extent] = []
     index = off = 0
     for pos, length in op.ranges:
         while index < len(old) and old[index].pos < pos:
-            row.append(old[index])
+            new_extents.append(old[index])
             index += 1
-        at = pos
-        while at < pos + length:
-            one = old[index] if index < len(old) else None
-            if one is None or one.pos + one.length > pos + length or not (op.fills or (one.pos == at and one.slice != ZEROS)):
+        end = pos
+        while end < pos + length:
+            extent = old[index] if index < len(old) else None
+            if (
+                extent is None
+                or extent.pos + extent.length > pos + length
+                or not (op.fills or (extent.pos == end and extent.slice != ZEROS))
+            ):
                 raise FsError(errno.EINVAL, f"{length} bytes at {pos} do not consist of whole extents")
-            at = one.pos + one.length
+            end = extent.pos + extent.length
             index += 1
-        row.append(Extent(pos, length, op.slice, off, size, False))
+        new_extents.append(Extent(pos, length, op.slice, off, size, False))
         off += length
-    return row
+    return new_extents

@@ -3,7 +3,7 @@
 Result: inode (the target), other (the source), count: bytes copied. Fewer bytes than requested are copied if the source ends,
 the target may not grow further, or one operation's limit is reached. At or beyond the source's end, nothing is copied or
 changed. Holes are copied as holes. Ranges in the same file may not overlap (EINVAL). Every copy is charged in full to its
-volume. If a record would hold too much inline data, the result is EOPNOTSUPP, and the caller copies the bytes instead.
+volume. If a chunk would hold too much inline data, the result is EOPNOTSUPP, and the caller copies the bytes instead.
 The same holds for archived data, so that the caller either fails to read it, or gets a copy that can be read.
 """
 
@@ -32,7 +32,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
     if target.flags:
         require_mutable(target)
     if source.volume != target.volume:
-        raise FsError(errno.EXDEV, f"inode {op.ino2} is of another volume")
+        raise FsError(errno.EXDEV, f"inode {op.ino2} belongs to another volume")
     if op.offset2 >= FILE_SIZE_MAX and op.length:
         raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
     length = min(op.length, source.size - op.offset, FILE_SIZE_MAX - op.offset2)
@@ -44,14 +44,14 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
     length = ranges.reach(txn, source, op.offset, min(length, BYTES_MAX))
     length = ranges.reach(txn, target, op.offset2, length)
     # Read before anything is replaced: source and target may be the same file.
-    copied = ranges.read(txn, source, op.offset, length) if source.allocated else []
-    if any(slice_classes.is_archived(txn, number) for number in {part.extent.slice for part in copied}):
-        raise FsError(errno.EOPNOTSUPP, "archived data is not shared")
+    parts = ranges.read(txn, source, op.offset, length) if source.allocated else []
+    if any(slice_classes.is_archived(txn, number) for number in {part.extent.slice for part in parts}):
+        raise FsError(errno.EOPNOTSUPP, "archived data cannot be shared")
     shift = op.offset2 - op.offset
-    changes = ranges.replace(txn, target, op.offset2, length, [one._replace(offset=one.offset + shift) for one in copied])
-    more = sum(change.allocated for change in changes)
+    changes = ranges.replace(txn, target, op.offset2, length, [part._replace(offset=part.offset + shift) for part in parts])
+    growth = sum(change.allocated for change in changes)
     size = max(target.size, op.offset2 + length)
-    decided = contents.prepare(txn, ctx, target, size=size, more=more, kill_priv=op.kill_priv)
+    update = contents.prepare(txn, ctx, target, size=size, more=growth, kill_priv=op.kill_priv)
     ranges.write(txn, ctx, target, changes)
-    contents.write(txn, ctx, decided)
-    return Result(0, "", decided.inode, other=decided.inode if op.ino == op.ino2 else source, count=length)
+    contents.write(txn, ctx, update)
+    return Result(0, "", update.inode, other=update.inode if op.ino == op.ino2 else source, count=length)

@@ -1,10 +1,11 @@
-"""destroy_volume: delete a volume in steps of at most `limit`, each of which leaves a valid state.
+"""destroy_volume: delete a volume in steps, each of which does at most `limit` units of work and leaves a valid state.
 
-The first step fences the volume: it is marked, and its sessions are closed, which takes more steps if they are much work. Each
-step removes names from the leaves upwards, with the inodes that lose their last name, then orphans. The step that finds nothing
-left removes the root and the volume's records, so that its name is free again. A step with the limit 0 only fences.
+The first step fences the volume: it marks it as destroyed and closes its sessions, which may take several steps. Each later
+step removes names from the leaves upwards, with the inodes that lose their last name, and then orphans. When nothing is left,
+the last step removes the root and the volume's records, so that its name is free again. A step with the limit 0 only fences.
 
-Result: count = names and inodes removed by this step; 0 = the volume is gone. first = slices put into the delete queue.
+Result: count (the names and inodes that this step removed, or 0 once the volume is gone), first (the slices that it put into
+the delete queue).
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from keelfs.core.snapshots import catalog, removal
 from keelfs.core.tree import inode_removal, tree_removal
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: A session is as much work as this many of its locks.
+#: The fixed cost of closing a session, measured in locks.
 _SESSION_WORK: Final = 16
-#: Deleting a snapshot is as much work as this many inodes.
+#: The cost of deleting a snapshot, measured in inodes.
 _SNAPSHOT_WORK: Final = 8
 
 
@@ -38,20 +39,21 @@ def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
         raise FsError(errno.EBUSY, "it is moving to another Raft group; wait for that, or use `keelfs volume move --abort`")
     if not volume.destroyed:
         _fence(txn, ctx, volume)
-    if txn.get(keys.detached(volume.id, volume.root)) is None and not _close_sessions(txn, volume):  # before `_empty`
+    # `_empty` writes this key, so its presence means that an earlier step has closed all sessions.
+    if txn.get(keys.detached(volume.id, volume.root)) is None and not _close_sessions(txn, volume):
         return Result(count=1)
     if op.limit < 1 or receipts.destroy(txn, volume.id, op.limit):
         return Result(count=1)
     if (result := _remove_snapshots(txn, ctx, op)).count:
         return result
-    work = tree_removal.TreeRemoval(txn, ctx, op.limit)
-    _empty(txn, volume, work)
-    for inode in _orphans(txn, volume, work.left):
-        if work.left > 0:
-            work.remove_inode(inode)
-    if not work.removed:
+    remover = tree_removal.TreeRemoval(txn, ctx, op.limit)
+    _empty(txn, volume, remover)
+    for inode in _orphans(txn, volume, remover.left):
+        if remover.left > 0:
+            remover.remove_inode(inode)
+    if not remover.removed:
         return _finish(txn, ctx, volume)
-    return Result(first=work.slices, count=work.removed)
+    return Result(first=remover.slices, count=remover.removed)
 
 
 def _fence(txn: WriteTxn, ctx: Context, volume: Volume) -> None:
@@ -63,10 +65,10 @@ def _fence(txn: WriteTxn, ctx: Context, volume: Volume) -> None:
 
 
 def _close_sessions(txn: WriteTxn, volume: Volume) -> bool:
-    """Do one step of closing the volume's sessions. Returns whether none is left."""
-    own = (key for key, value in txn.scan(keys.SESSION_ACKED) if codec.decode_acked(value).volume == volume.id)
+    """Do one step of closing the volume's sessions. Returns whether all are closed."""
+    session_keys = (key for key, value in txn.scan(keys.SESSION_ACKED) if codec.decode_acked(value).volume == volume.id)
     work = 0
-    for key in list(islice(own, STEP_WORK // _SESSION_WORK)):
+    for key in list(islice(session_keys, STEP_WORK // _SESSION_WORK)):
         work += _SESSION_WORK + close(txn, keys.number_at(key))[1]
         if work >= STEP_WORK:
             return False
@@ -74,7 +76,10 @@ def _close_sessions(txn: WriteTxn, volume: Volume) -> bool:
 
 
 def _remove_snapshots(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
-    """Do one step of removing snapshots, even held ones. Delete all before removing any, so none passes its versions on."""
+    """Do one step of removing the volume's schedules and snapshots, including snapshots with holds.
+
+    All snapshots are marked as deleted before any is removed, so that no saved versions are handed to older snapshots.
+    """
     if schedules := list(islice(txn.scan(keys.schedules(op.volume)), op.limit)):
         for key, _ in schedules:
             txn.delete(key)
@@ -85,28 +90,30 @@ def _remove_snapshots(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
     return Result(count=len(numbers)) if numbers else removal.step(txn, ctx, op.volume, op.limit)
 
 
-def _empty(txn: WriteTxn, volume: Volume, work: tree_removal.TreeRemoval) -> None:
-    """Remove the contents of the volume's root, recording the progress as for removed trees, and of the removed trees."""
-    trails = dict(islice(tree_removal.of_volume(txn, volume.id), work.left + 1))  # the root has the lowest number
-    trail = work.clear(load_known(txn, volume.root), trails.pop(volume.root, {}))
+def _empty(txn: WriteTxn, volume: Volume, remover: tree_removal.TreeRemoval) -> None:
+    """Do one step of emptying the volume's root and its detached trees. The root's progress is stored like a
+    detached tree's.
+    """
+    trails = dict(islice(tree_removal.of_volume(txn, volume.id), remover.left + 1))  # the root has the lowest number
+    trail = remover.clear(load_known(txn, volume.root), trails.pop(volume.root, {}))
     txn.put(keys.detached(volume.id, volume.root), codec.encode_ranges(trail or []))
-    for ino, known in trails.items():
-        if work.left <= 0:
+    for ino, saved_trail in trails.items():
+        if remover.left <= 0:
             break
-        work.remove_tree(load_known(txn, ino), known)
+        remover.remove_tree(load_known(txn, ino), saved_trail)
 
 
 def _orphans(txn: ReadTxn, volume: Volume, limit: int) -> list[Inode]:
-    found: list[Inode] = []
+    orphans: list[Inode] = []
     for key, _ in txn.scan(keys.ORPHAN):
-        if len(found) >= limit:
+        if len(orphans) >= limit:
             break
         if has_groups(txn) and txn.get(keys.inode(keys.number_at(key))) is None:
             continue  # it belongs to a volume that is arriving from another Raft group
         inode = load_known(txn, keys.number_at(key))
         if inode.volume == volume.id:
-            found.append(inode)
-    return found
+            orphans.append(inode)
+    return orphans
 
 
 def _finish(txn: WriteTxn, ctx: Context, volume: Volume) -> Result:

@@ -1,13 +1,16 @@
-"""expire: remove a name for which a rule of a policy is due. Result: as of remove_tree.
+"""expire: remove a name for which a rule of a policy is due. Result: the same as for remove_tree.
 
-The leader has walked the tree some time ago, so the operation checks again all that the decision rests on (ESTALE). Only the
-leader knows which files are open, and that nothing inside a unit has changed (metaserver/lifecycle/expiry.py).
+The leader's walk of the tree may be out of date, so the operation rechecks everything that the decision was based on (ESTALE).
+The exceptions are what only the leader knows: which files are open, and that nothing inside a unit has changed
+(metaserver/lifecycle/expiry.py).
 
 It differs from remove_tree in three ways:
- - It deletes nothing permanently, and pushes nothing out of the trash. ENOTSUP: there is no trash. EDQUOT: a budget is full.
-   EFBIG: the file is larger than a budget. EMLINK: its other names are in removed trees, so it would be deleted with them.
- - The directory keeps its mtime, by which keep=N orders entries.
- - A file with other names keeps its ctime, or each name would take a whole period to expire.
+
+- It deletes nothing permanently, and evicts nothing from the trash. Instead, it fails with ENOTSUP if there is no trash, with
+  EDQUOT if a budget is full, and with EFBIG if the file is larger than a budget. It fails with EMLINK if the file's other names
+  are in removed trees, because it would be deleted with them.
+- The directory keeps its mtime, by which keep=N orders entries.
+- A file with other names keeps its ctime. Otherwise each name would take a whole period to expire.
 """
 
 from __future__ import annotations
@@ -37,126 +40,148 @@ from keelfs.core.tree import directory, trash
 from keelfs.core.tree.open_run import OpenRun, RunOfOne
 from keelfs.core.txn import ReadTxn
 
-#: A unit waits for the next pass if more entries than this have arrived beside it since it was judged.
+#: A unit waits for the next pass if more than this many entries were added beside it since the leader evaluated it.
 _ARRIVALS_MAX: Final = 1024
 
 
-def proposal(policy: DirectoryPolicy, found: DueEntry) -> Expire:
-    """The operation that removes an entry."""
-    way = way_to(found.entry)
-    levels = {step.directory.inode.ino: level for level, step in enumerate(way)}
-    newer = tuple(number for one in found.newer for number in (levels[one.directory.inode.ino], one.cookie))
-    cookies, digest = tuple(step.cookie for step in way), _digest(policy, way, found.newer)
-    op = Expire(found.entry.directory.inode.ino, found.entry.name, found.rule.text, cookies, newer, digest)
-    if found.unit is None:
+def proposal(policy: DirectoryPolicy, due: DueEntry) -> Expire:
+    """Return the operation that removes a due entry."""
+    path = path_to(due.entry)
+    levels = {step.directory.inode.ino: level for level, step in enumerate(path)}
+    newer = tuple(number for entry in due.newer for number in (levels[entry.directory.inode.ino], entry.cookie))
+    cookies = tuple(step.cookie for step in path)
+    digest = _digest(policy, path, due.newer)
+    op = Expire(due.entry.directory.inode.ino, due.entry.name, due.rule.text, cookies, newer, digest)
+    if due.unit is None:
         return op
-    next_cookies = tuple(step.directory.inode.next_cookie for step in way[-2:])
-    return replace(op, unit_parts=found.unit.parts, next_cookies=next_cookies)
+    next_cookies = tuple(step.directory.inode.next_cookie for step in path[-2:])
+    return replace(op, unit_parts=due.unit.parts, next_cookies=next_cookies)
 
 
-def way_to(entry: WalkedEntry) -> list[WalkedEntry]:
-    """The entries from the top of a walk down to this one."""
-    way, at = [entry], entry.directory
-    while at.above is not None:
-        way.append(WalkedEntry(at.above, at.name, at.cookie, at.inode))
-        at = at.above
-    return way[::-1]
+def path_to(entry: WalkedEntry) -> list[WalkedEntry]:
+    """Return the entries on the path from the top of the walk down to and including `entry`."""
+    path, ancestor = [entry], entry.directory
+    while ancestor.above is not None:
+        path.append(WalkedEntry(ancestor.above, ancestor.name, ancestor.cookie, ancestor.inode))
+        ancestor = ancestor.above
+    return path[::-1]
 
 
 @RunOfOne
 def apply(run: OpenRun, op: Expire) -> Result:
-    txn, ctx, place = run.txn, run.ctx, run.enter(op.parent, ROOT)
+    txn, ctx = run.txn, run.ctx
+    parent = run.enter(op.parent, ROOT)
     ctx.accounting.settle()  # the checks read accounts that earlier operations of the entry may have changed
-    volume, mtime_ns = place.inode.volume, place.inode.mtime_ns
+    volume, mtime_ns = parent.inode.volume, parent.inode.mtime_ns
     entry, newer = require_due(txn, op, volume, clock.cutoffs(txn, volume, ctx.entry_ns, ctx.wall_ns))
     if op.next_cookies:
         _require_superseded(txn, op, entry, newer)
     inode = require_removable(txn, ctx.accounting, op.parent, entry.inode.ino, None)
     if has_links(inode):
-        lost: trash.Lost | None = trash.Lost(directory.lose_name(txn, ctx, inode, op.parent)._replace(ctime_ns=inode.ctime_ns))
+        unlinked = directory.lose_name(txn, ctx, inode, op.parent)
+        removal: trash.Lost | None = trash.Lost(unlinked._replace(ctime_ns=inode.ctime_ns))
     else:
-        lost = trash.keep(run, inode, place, op.name)
-    if lost is None:  # not raised, because the run must store the directories that the trash may have made
+        removal = trash.keep(run, inode, parent, op.name)
+    if removal is None:
+        # Return the error instead of raising it: the run must still store any directories that were created in the trash.
         return Result(errno.EDQUOT, "the trash has no room in this hour")
     directory.delete_entry(txn, op.parent, op.name, entry.cookie)
-    run.store(lost.inode)
-    place.inode = run.touch(place, -inode.is_dir)._replace(mtime_ns=mtime_ns)
-    return Result(0, "", lost.inode, place.inode, arrivals=lost.arrivals)
+    run.store(removal.inode)
+    parent.inode = run.touch(parent, -inode.is_dir)._replace(mtime_ns=mtime_ns)
+    return Result(0, "", removal.inode, parent.inode, arrivals=removal.arrivals)
 
 
 def require_removable(txn: ReadTxn, accounting: UsageAccounting, parent: int, ino: int, unit: Unit | None) -> Inode:
-    """Return the inode if a policy may take its name in `parent`. The leader asks first, so that it logs few refusals.
-    Only the leader has the `unit`."""
-    inode, above = load(txn, ino), load(txn, parent)
-    if not inode.nlink or not above.nlink:
-        raise _changed()
-    permission.require_removal(txn, above, inode, ROOT)
+    """Return the inode if a policy may remove its name from `parent`. Raises FsError otherwise.
+
+    The leader also calls this before it proposes the operation, so that few refused operations enter the log. Only the leader
+    passes a `unit`.
+    """
+    inode, parent_inode = load(txn, ino), load(txn, parent)
+    if not inode.nlink or not parent_inode.nlink:
+        raise _stale_error()
+    permission.require_removal(txn, parent_inode, inode, ROOT)
     if unit is not None and unit.is_protected:
         raise FsError(errno.EPERM, f"directory {ino} contains something that a policy must not remove")
     if not accounting.settings(inode.volume).trash_days or trash.of_volume(txn, inode.volume) is None:
         raise FsError(errno.ENOTSUP, "the volume has no trash")
     if not has_links(inode):
         accounting.removals.require_room(inode, parent)
-        for uid, gid in sorted(unit.owners - {(inode.uid, inode.gid)}) if unit else ():  # their budgets take their files
-            accounting.removals.require_room(inode._replace(uid=uid, gid=gid), parent)
-    elif any(one != parent for one in parents_of(txn, inode)):
-        root, others = accounting.above(parent)[-1], (one for one in parents_of(txn, inode) if one != parent)
+        if unit:
+            # Files in the unit that have other owners are charged to the budgets of those owners.
+            for uid, gid in sorted(unit.owners - {(inode.uid, inode.gid)}):
+                accounting.removals.require_room(inode._replace(uid=uid, gid=gid), parent)
+    elif any(link_parent != parent for link_parent in parents_of(txn, inode)):
+        root = accounting.above(parent)[-1]
+        others = (link_parent for link_parent in parents_of(txn, inode) if link_parent != parent)
         if not any(root in chain for _, chain in climb(others, accounting.accounts.parent_of)):
             raise FsError(errno.EMLINK, f"the other names of inode {ino} are in removed trees")
     return inode
 
 
 def require_due(txn: ReadTxn, op: Expire, volume: int, cutoffs: clock.Cutoffs) -> tuple[WalkedEntry, list[WalkedEntry]]:
-    """Follow the leader's way again. Return the entry at its end and the newer ones, if the rule is still due. The caller
-    checks the contents of a unit."""
+    """Resolve the operation's path again, and return the entry at its end and the newer entries that supersede it.
+
+    Raises ESTALE unless the rule is still due. The caller checks the contents of a unit.
+    """
     top = policy_index.nearest(txn, volume, op.parent)
-    if not top or not op.path_cookies or (policy := rules.of(txn, start := load_known(txn, top))) is None:
-        raise _changed()
-    way = [_entry(txn, walk.top(txn, start), op.path_cookies[0])]
+    if not top or not op.path_cookies:
+        raise _stale_error()
+    start = load_known(txn, top)
+    if (policy := rules.of(txn, start)) is None:
+        raise _stale_error()
+    path = [_entry(txn, walk.top(txn, start), op.path_cookies[0])]
     for cookie in op.path_cookies[1:]:
-        way.append(_entry(txn, walk.enter(txn, way[-1]), cookie))
-    places = zip(op.newer[::2], op.newer[1::2], strict=False)
-    entry, newer = way[-1], [_entry(txn, way[level].directory, cookie) for level, cookie in places if level < len(way)]
-    rule = next((one for one in policy.rules if one.text == op.rule), None)
+        path.append(_entry(txn, walk.enter(txn, path[-1]), cookie))
+    positions = zip(op.newer[::2], op.newer[1::2], strict=False)
+    entry = path[-1]
+    newer = [_entry(txn, path[level].directory, cookie) for level, cookie in positions if level < len(path)]
+    rule = next((candidate for candidate in policy.rules if candidate.text == op.rule), None)
     without_unit = Expire(op.parent, op.name, op.rule, op.path_cookies, op.newer, op.digest)
     if rule is None or proposal(policy, DueEntry(entry, rule, (tuple(newer),))) != without_unit:
-        raise _changed()
-    if any(rules.of(txn, step.inode) is not None for step in way) or not all(units.holds_data(txn, one.inode) for one in newer):
-        raise _changed()
+        raise _stale_error()
+    if any(rules.of(txn, step.inode) is not None for step in path):
+        raise _stale_error()
+    if not all(units.holds_data(txn, successor.inode) for successor in newer):
+        raise _stale_error()
     matcher = FileMatcher(rule.selection, cutoffs, UseMap(txn, volume))
     if rule.keep is None and not matcher.matches_inode(entry.inode, entry.directory.moved_ns):
-        raise _changed()
+        raise _stale_error()
     return entry, newer
 
 
 def _require_superseded(txn: ReadTxn, op: Expire, top: WalkedEntry, newer: Sequence[WalkedEntry]) -> None:
-    """Check that the newer units still have enough files, and that no new link names this one."""
+    """Raise ESTALE unless the newer units still have enough files, and no new symbolic link refers to the unit `top`."""
     siblings = (entry.inode for entry in newer if entry.directory is top.directory)
     if not all(units.holds_data(txn, inode, op.unit_parts) for inode in siblings):
-        raise _changed()
-    for step, next_cookie in zip(way_to(top)[-2:], op.next_cookies, strict=False):
+        raise _stale_error()
+    for step, next_cookie in zip(path_to(top)[-2:], op.next_cookies, strict=False):
         parent = step.directory.inode.ino
-        for count, (_, listed) in enumerate(txn.scan(keys.listings(parent), keys.listing(parent, max(next_cookie - 1, 0)))):
-            ino, kind, _ = codec.decode_listing(listed)
+        for count, (_, listing) in enumerate(txn.scan(keys.listings(parent), keys.listing(parent, max(next_cookie - 1, 0)))):
+            ino, kind, _ = codec.decode_listing(listing)
             if count == _ARRIVALS_MAX or (kind == SYMLINK_TYPE and top.name in units.names_in_link(txn, ino)):
-                raise _changed()
+                raise _stale_error()
 
 
 def _entry(txn: ReadTxn, parent: WalkedDirectory | None, cookie: int) -> WalkedEntry:
-    if parent is None or (listed := txn.get(keys.listing(parent.inode.ino, cookie))) is None:
-        raise _changed()
-    ino, _, name = codec.decode_listing(listed)
+    if parent is None or (listing := txn.get(keys.listing(parent.inode.ino, cookie))) is None:
+        raise _stale_error()
+    ino, _, name = codec.decode_listing(listing)
     return WalkedEntry(parent, name, cookie, load_known(txn, ino))
 
 
-def _digest(policy: DirectoryPolicy, way: Sequence[WalkedEntry], newer: Sequence[WalkedEntry]) -> bytes:
-    """Hash what must not change. That excludes the times of newer entries, which a job may still be writing."""
-    compared, last = {one.directory.inode.ino for one in newer}, way[-1].inode
-    parts = [policy.text.encode(), b"%d %d %d" % (last.ctime_ns, last.data_version, way[-1].directory.moved_ns)]
-    parts += [b"%d %d %s" % (one.inode.ino, one.inode.uid, one.name) for one in (*way, *newer)]
-    parts += [b"%d" % one.inode.mtime_ns for one in way if one.directory.inode.ino in compared]
+def _digest(policy: DirectoryPolicy, path: Sequence[WalkedEntry], newer: Sequence[WalkedEntry]) -> bytes:
+    """Hash the state that the decision to expire was based on.
+
+    The times of the newer entries are left out, because a job may still be writing to them.
+    """
+    compared_dirs = {entry.directory.inode.ino for entry in newer}
+    target = path[-1].inode
+    parts = [policy.text.encode(), b"%d %d %d" % (target.ctime_ns, target.data_version, path[-1].directory.moved_ns)]
+    parts += [b"%d %d %s" % (entry.inode.ino, entry.inode.uid, entry.name) for entry in (*path, *newer)]
+    parts += [b"%d" % entry.inode.mtime_ns for entry in path if entry.directory.inode.ino in compared_dirs]
     return hashlib.sha256(b"\0".join(parts)).digest()[:16]
 
 
-def _changed() -> FsError:
-    return FsError(errno.ESTALE, "the file, its place or its policy has changed since it was found")
+def _stale_error() -> FsError:
+    return FsError(errno.ESTALE, "the file, its location or its policy has changed since it was found")

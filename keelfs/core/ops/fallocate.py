@@ -1,6 +1,6 @@
 """fallocate: allocate, zero, punch, remove or insert ranges of a file. Result: inode, count.
 
-Modes and errors are those of fallocate(2), with ext4's rules about the end of the file. `count` is the number of bytes done
+Modes and errors are those of fallocate(2), with ext4's rules about the end of the file. `count` gives the bytes processed
 from the start: all of them, unless very many chunks or extents change. The caller then asks for the rest.
 
 Allocated bytes are charged to the volume at once, even beyond the end of the file (KEEP_SIZE). A truncation frees those again.
@@ -29,7 +29,7 @@ ZERO_RANGE: Final = 16
 INSERT_RANGE: Final = 32
 
 
-class _Form(NamedTuple):
+class _Mode(NamedTuple):
     """A mode of fallocate. `plan` takes (txn, inode, offset, length). `size` maps (size, offset, length) to the new size."""
 
     plan: Callable[[ReadTxn, Inode, int, int], list[ChunkChange]]
@@ -43,59 +43,59 @@ def apply(txn: WriteTxn, ctx: Context, op: Fallocate) -> Result:
         require_mutable(inode)
         if op.mode & ~KEEP_SIZE:
             require_unprotected(inode)
-    form = _FORMS.get(op.mode)
-    if form is None:
-        raise FsError(errno.EOPNOTSUPP, f"fallocate mode {op.mode:#x}")
+    mode = _MODES.get(op.mode)
+    if mode is None:
+        raise FsError(errno.EOPNOTSUPP, f"unsupported fallocate mode {op.mode:#x}")
     if not op.length:
-        raise FsError(errno.EINVAL, "a range has at least one byte")
+        raise FsError(errno.EINVAL, "the range is empty")
     if op.offset + op.length > FILE_SIZE_MAX:
         raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
     length = op.length if op.mode in _SHIFTS else ranges.reach(txn, inode, op.offset, op.length)
-    size = form.size(inode.size, op.offset, length)
-    changes = form.plan(txn, inode, op.offset, length)
-    more = sum(change.allocated for change in changes)
-    decided = contents.prepare(txn, ctx, inode, size=size, more=more, kill_priv=op.kill_priv)
+    size = mode.size(inode.size, op.offset, length)
+    changes = mode.plan(txn, inode, op.offset, length)
+    growth = sum(change.allocated for change in changes)
+    update = contents.prepare(txn, ctx, inode, size=size, more=growth, kill_priv=op.kill_priv)
     ranges.write(txn, ctx, inode, changes)
-    contents.write(txn, ctx, decided)
-    return Result(0, "", decided.inode, count=length)
+    contents.write(txn, ctx, update)
+    return Result(0, "", update.inode, count=length)
 
 
-def _kept(size: int, offset: int, length: int) -> int:
+def _same_size(size: int, offset: int, length: int) -> int:
     return size
 
 
-def _grown(size: int, offset: int, length: int) -> int:
+def _extended_size(size: int, offset: int, length: int) -> int:
     return max(size, offset + length)
 
 
-def _collapsed(size: int, offset: int, length: int) -> int:
-    _require_units(offset, length)
+def _size_after_collapse(size: int, offset: int, length: int) -> int:
+    _require_aligned(offset, length)
     if offset + length >= size:
-        raise FsError(errno.EINVAL, "the end of the file is cut off by truncate(2)")
+        raise FsError(errno.EINVAL, "cannot collapse a range that reaches the end of the file; use truncate(2)")
     return size - length
 
 
-def _inserted(size: int, offset: int, length: int) -> int:
-    _require_units(offset, length)
+def _size_after_insert(size: int, offset: int, length: int) -> int:
+    _require_aligned(offset, length)
     if offset >= size:
-        raise FsError(errno.EINVAL, "the file is made longer by truncate(2)")
+        raise FsError(errno.EINVAL, "cannot insert a range at or beyond the end of the file; use truncate(2)")
     if size + length > FILE_SIZE_MAX:
         raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
     return size + length
 
 
-def _require_units(offset: int, length: int) -> None:
+def _require_aligned(offset: int, length: int) -> None:
     if offset % ranges.UNIT or length % ranges.UNIT:
-        raise FsError(errno.EINVAL, f"what moves the rest of a file starts and ends at a multiple of {ranges.UNIT}")
+        raise FsError(errno.EINVAL, f"a range to collapse or insert must start and end at a multiple of {ranges.UNIT}")
 
 
-_FORMS: Final = {
-    0: _Form(ranges.allocate, _grown),
-    KEEP_SIZE: _Form(ranges.allocate, _kept),
-    PUNCH_HOLE | KEEP_SIZE: _Form(ranges.punch, _kept),
-    ZERO_RANGE: _Form(ranges.zero, _grown),
-    ZERO_RANGE | KEEP_SIZE: _Form(ranges.zero, _kept),
-    COLLAPSE_RANGE: _Form(ranges.collapse, _collapsed),
-    INSERT_RANGE: _Form(ranges.insert, _inserted),
+_MODES: Final = {
+    0: _Mode(ranges.allocate, _extended_size),
+    KEEP_SIZE: _Mode(ranges.allocate, _same_size),
+    PUNCH_HOLE | KEEP_SIZE: _Mode(ranges.punch, _same_size),
+    ZERO_RANGE: _Mode(ranges.zero, _extended_size),
+    ZERO_RANGE | KEEP_SIZE: _Mode(ranges.zero, _same_size),
+    COLLAPSE_RANGE: _Mode(ranges.collapse, _size_after_collapse),
+    INSERT_RANGE: _Mode(ranges.insert, _size_after_insert),
 }
 _SHIFTS: Final = (COLLAPSE_RANGE, INSERT_RANGE)

@@ -2,7 +2,7 @@
 
 EINVAL if a part of the dump is missing. Repeating the operation changes nothing.
 
-The volume has a trash if the dumped one had. A dump of a directory contains no trash, so one is created here. If that is
+The volume has a trash if the dumped volume had one. A dump of a directory contains no trash, so one is created here. If that is
 impossible, because something else is called `.trash` or a limit leaves no room, the volume has no trash, and its settings say
 so.
 """
@@ -25,15 +25,15 @@ from keelfs.core.txn import WriteTxn
 
 def apply(txn: WriteTxn, ctx: Context, op: FinishLoad) -> Result:
     volume = load_volume(txn, op.volume, loading=True)
-    held = txn.get(keys.load(op.volume))
-    if held is not None:
-        load = codec.decode_load(held)
+    value = txn.get(keys.load(op.volume))
+    if value is not None:
+        load = codec.decode_load(value)
         if (load.batches, load.nodes) != (op.batches, op.nodes):
-            there, wanted = f"{load.batches} batches and {load.nodes} nodes", f"{op.batches} and {op.nodes}"
-            raise FsError(errno.EINVAL, f"{there} were loaded, the dump has {wanted}")
+            actual, expected = f"{load.batches} batches and {load.nodes} nodes", f"{op.batches} and {op.nodes}"
+            raise FsError(errno.EINVAL, f"{actual} were loaded, the dump has {expected}")
         txn.delete(keys.load(op.volume))
         volume = _with_trash(txn, ctx, volume)
-        # A dump tells neither when its files were read nor whether its clock was right. So their ages count from now.
+        # A dump does not record when its files were read, or whether its clock was correct. So their ages count from now.
         ctx.accounting.move_tree(volume.root, 0, ctx.wall_ns)
         txn.put(keys.volume(op.volume), codec.encode_volume(volume._replace(loading=False)))
         moves.store(txn, op.volume, moves.Move(arrived_ns=ctx.entry_ns))
@@ -41,13 +41,14 @@ def apply(txn: WriteTxn, ctx: Context, op: FinishLoad) -> Result:
 
 
 def _with_trash(txn: WriteTxn, ctx: Context, volume: Volume) -> Volume:
-    """Switch on the trash according to the settings."""
+    """Enable the trash if the settings ask for it. Return the volume, with `trash_days` set to 0 if that failed."""
     settings = parse_settings(volume.settings_json)
     root = load_known(txn, volume.root)
     try:
         if trash.switch(txn, ctx, root, settings.trash_days):
-            made = load_known(txn, volume.root)  # it has the times of the dump
-            directory.store(txn, made._replace(mtime_ns=root.mtime_ns, ctime_ns=root.ctime_ns))
+            # Creating the trash has changed the root's times. Restore those from the dump.
+            changed_root = load_known(txn, volume.root)
+            directory.store(txn, changed_root._replace(mtime_ns=root.mtime_ns, ctime_ns=root.ctime_ns))
     except FsError:
         settings = settings._replace(trash_days=0)
         text = json.dumps(parse_object(volume.settings_json) | {"trash_days": 0}, sort_keys=True, separators=(",", ":"))

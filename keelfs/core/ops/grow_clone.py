@@ -5,7 +5,7 @@ contents were read from a snapshot, which owns their slices (background/clones.p
 because the snapshot was deleted.
 
 The copy is charged to its owners and the volume as it grows, and to the directories above it when it gets its name
-(ops/clone.py). EINVAL for a step that does not follow the last one.
+(ops/clone.py). EINVAL for a step that is out of sequence.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ NUMBERS_MAX: Final = 1 << 48
 
 def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
     value = txn.get(keys.clone(op.session, op.seq))
-    clone = _begun(txn, op) if value is None else codec.decode_clone(value)
+    clone = _new_clone(txn, op) if value is None else codec.decode_clone(value)
     if op.inodes_done != clone.used:
-        raise FsError(errno.EINVAL, f"the copy has {clone.used} inodes, the step follows {op.inodes_done}")
+        raise FsError(errno.EINVAL, f"the copy has {clone.used} inodes, but the step expects {op.inodes_done}")
     buffer = WriteBuffer(txn)
     step = _Step(buffer, ctx, clone)
     for piece in op.pieces:
@@ -49,15 +49,18 @@ def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
     return Result(count=step.used)
 
 
-def _begun(txn: ReadTxn, op: GrowClone) -> KeptClone:
+def _new_clone(txn: ReadTxn, op: GrowClone) -> KeptClone:
     load_volume(txn, op.volume, loading=True)
     if not 0 < op.inodes_max <= NUMBERS_MAX or not op.pieces:
-        raise FsError(errno.EINVAL, f"a copy has 1 to {NUMBERS_MAX} inodes")
+        raise FsError(errno.EINVAL, f"a copy must have 1 to {NUMBERS_MAX} inodes")
     return KeptClone(op.volume, numbers.next_free(txn, keys.NEXT_INO, op.inodes_max), op.inodes_max, 0)
 
 
 class _Step:
-    """One step. `add` writes to a buffer, so an error refuses the whole step. `finish` does what cannot be undone."""
+    """One step of a copy.
+
+    `add` only writes to a buffer, so that an error discards the whole step. `finish` makes the changes that cannot be undone.
+    """
 
     def __init__(self, txn: WriteBuffer, ctx: Context, clone: KeptClone) -> None:
         self._txn = txn
@@ -65,17 +68,21 @@ class _Step:
         self._clone = clone
         self._before: dict[int, Inode | None] = {}  # None: the inode is new
         self._after: dict[int, Inode] = {}
-        self.further_names: list[tuple[int, int]] = []  # files that already have a name, each with the directory of another
+        self.further_names: list[tuple[int, int]] = []  # (file, directory) for each additional hard link
         self.used = clone.used
 
     def add(self, piece: ClonePiece) -> None:
-        """Add one piece. EINVAL, ENODATA; ENOENT and EEXIST if the copy was changed by others."""
+        """Add a piece to the copy.
+
+        Raises EINVAL if it is out of sequence, ENODATA if a slice was freed, and ENOENT or EEXIST if another operation has
+        changed the copy.
+        """
         ino = self._clone.first + piece.number
         if piece.inode is not None:
-            self._bear(ino, piece, piece.inode)
+            self._create_inode(ino, piece, piece.inode)
         inode = self._inode(ino)
         if piece.name:
-            self._name(inode, piece)
+            self._add_name(inode, piece)
         for name, value in piece.xattrs:
             inode = xattrs.changed(inode, name, None, value)
             self._txn.put(keys.xattr(ino, name), value)
@@ -83,21 +90,21 @@ class _Step:
         if piece.xattrs or allocated:
             self._after[ino] = inode._replace(allocated=inode.allocated + allocated, version=self._ctx.version)
 
-    def _bear(self, ino: int, piece: ClonePiece, model: Inode) -> None:
+    def _create_inode(self, ino: int, piece: ClonePiece, source: Inode) -> None:
         if piece.number != self.used or self.used >= self._clone.numbers or (not piece.name) != (not piece.number):
-            raise FsError(errno.EINVAL, f"inode {piece.number} of a copy that has {self.used}")
+            raise FsError(errno.EINVAL, f"unexpected inode {piece.number} in a copy of {self.used} inodes")
         self.used += 1
         now, version = self._ctx.now_ns, self._ctx.version
-        lists = (piece.acl, piece.default_acl)
-        access, default = [acl_store.use(self._txn, self._clone.volume, value) if value else 0 for value in lists]
+        acls = (piece.acl, piece.default_acl)
+        access, default = [acl_store.use(self._txn, self._clone.volume, value) if value else 0 for value in acls]
         self._before[ino] = None
-        created = model._replace(
+        inode = source._replace(
             ino=Ino(ino),
-            nlink=2 if model.is_dir else 1,
+            nlink=2 if source.is_dir else 1,
             volume=self._clone.volume,
             parent=self._clone.first + piece.parent if piece.name else 0,
             allocated=0,
-            next_cookie=FIRST_COOKIE if model.is_dir else 0,
+            next_cookie=FIRST_COOKIE if source.is_dir else 0,
             ctime_ns=now,
             btime_ns=now,
             version=version,
@@ -107,16 +114,16 @@ class _Step:
             default_acl=default,
             attribute_bytes=0,
         )
-        for name, value in zip(acl.NAMES, lists, strict=True):
-            created = xattrs.changed(created, name, None, value or None)
-        self._after[ino] = created
-        if model.is_symlink:
+        for name, value in zip(acl.NAMES, acls, strict=True):
+            inode = xattrs.changed(inode, name, None, value or None)
+        self._after[ino] = inode
+        if source.is_symlink:
             self._txn.put(keys.symlink(ino), piece.target)
 
-    def _name(self, inode: Inode, piece: ClonePiece) -> None:
+    def _add_name(self, inode: Inode, piece: ClonePiece) -> None:
         parent = self._inode(self._clone.first + piece.parent)
         if not parent.is_dir or not parent.nlink or self._txn.get(keys.dentry(parent.ino, piece.name)) is not None:
-            raise FsError(errno.EEXIST, f"directory {parent.ino} of the copy is not as it was left")
+            raise FsError(errno.EEXIST, f"directory {parent.ino} of the copy has changed since the last step")
         if piece.inode is None:
             self.further_names.append((inode.ino, parent.ino))
         directory.put_entry(self._txn, parent.ino, piece.name, inode.ino, inode.mode >> 12, parent.next_cookie)
@@ -124,43 +131,43 @@ class _Step:
 
     def _add_chunk(self, ino: int, index: int, value: bytes) -> int:
         """Add a chunk. Returns the number of allocated bytes."""
-        gained = extents.slices(value)
-        for one in gained:
-            if is_freed(self._txn, one):
-                raise FsError(errno.ENODATA, f"slice {one.slice} was freed")
-        share(self._txn, gained)
+        slices = extents.slices(value)
+        for held_slice in slices:
+            if is_freed(self._txn, held_slice):
+                raise FsError(errno.ENODATA, f"slice {held_slice.slice} was freed")
+        share(self._txn, slices)
         self._txn.put(keys.chunk(ino, index), value)
         return extents.allocated(index, value)
 
     def _inode(self, ino: int) -> Inode:
         """The inode with the changes of this step."""
-        found = self._after.get(ino)
-        if found is None:
+        inode = self._after.get(ino)
+        if inode is None:
             value = self._txn.get(keys.inode(ino)) if ino < self._clone.first + self.used else None
             if value is None:
                 raise FsError(errno.ENOENT, f"inode {ino} of the copy is gone")
-            found = self._before[ino] = self._after[ino] = codec.decode_inode(ino, value)
-            if found.flags & TRASHED or not found.nlink:
+            inode = self._before[ino] = self._after[ino] = codec.decode_inode(ino, value)
+            if inode.flags & TRASHED or not inode.nlink:
                 raise FsError(errno.ENOENT, f"inode {ino} of the copy was removed")
-        return found
+        return inode
 
     def costs(self) -> dict[tuple[int, int], Cost]:
         """The cost of the step by uid and gid."""
-        found: dict[tuple[int, int], Cost] = {}
+        costs: dict[tuple[int, int], Cost] = {}
         for ino, after in self._after.items():
             before = self._before[ino]
             cost = cost_of(after) if before is None else Cost(bytes_of(after) - bytes_of(before))
             owner = (after.uid, after.gid)
-            found[owner] = found[owner].plus(cost) if owner in found else cost
-        return found
+            costs[owner] = costs[owner].plus(cost) if owner in costs else cost
+        return costs
 
     def finish(self, txn: WriteTxn) -> None:
         """Charge the accounts and store the inodes, after the buffer was committed."""
         accounting, after = self._ctx.accounting, self._after
-        new = [inode for ino, inode in after.items() if self._before[ino] is None]
+        new_inodes = [inode for ino, inode in after.items() if self._before[ino] is None]
         # New directories get their accounts first, because the charges below walk up through them.
-        accounting.open_trees([(inode.ino, inode.parent) for inode in new if inode.is_dir])
-        places = [(inode.parent, cost_of(inode)) for inode in new]
+        accounting.open_trees([(inode.ino, inode.parent) for inode in new_inodes if inode.is_dir])
+        charges = [(inode.parent, cost_of(inode)) for inode in new_inodes]
         for ino, inode in after.items():
             before = self._before[ino]
             if before is None:
@@ -168,10 +175,10 @@ class _Step:
             else:
                 accounting.change_inode(before, inode)
         for ino, parent in self.further_names:
-            places.append((parent, directory.cost_to_gain(txn, self._ctx, after[ino], parent)))
+            charges.append((parent, directory.cost_to_gain(txn, self._ctx, after[ino], parent)))
             after[ino] = directory.add_name(txn, self._ctx, after[ino], parent)
         accounting.add_names(self._clone.volume, len(self.further_names))
-        accounting.add_to_directories(places)
-        # Last, and once each: further names have changed these inodes above.
+        accounting.add_to_directories(charges)
+        # Store the inodes last, because adding the hard links has changed them.
         for inode in after.values():
             directory.store(txn, inode)

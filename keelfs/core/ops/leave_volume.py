@@ -1,7 +1,7 @@
-"""leave_volume: the steps of a move at its source (cluster/moves.py).
+"""leave_volume: apply one step of a move in the source Raft group (cluster/moves.py).
 
-Result: first 1 = the step has frozen or thawed the volume. ESTALE: the step does not follow from the phase, or
-belongs to an earlier attempt.
+Result: first (1 if the step has frozen or thawed the volume). ESTALE if the step is not valid in the current phase, or belongs
+to an earlier attempt.
 """
 
 from __future__ import annotations
@@ -25,29 +25,31 @@ WHY_MAX: Final = 500
 
 
 class Leave(enum.IntEnum):
-    BEGIN = 1  # also again, with a new attempt, which ends the pause
+    BEGIN = 1  # may be repeated, which starts a new attempt and ends the pause
     PAUSE = 2
-    COMMIT = 3  # also again, after another copy for a target that has lost the first
+    COMMIT = 3  # is repeated after a second copy if the target has lost the first
     ACTIVATED = 4
     REMOVE = 5
     FINISH = 6
     ABORT = 7
     DISCARDED = 8
-    OUTDATED = 9  # from the owner, `group`: remove the copy that a restore has brought back
+    OUTDATED = 9  # sent by the owner, `group`, to remove a stale copy that a restore has brought back
 
 
 def apply(txn: WriteTxn, ctx: Context, op: LeaveVolume) -> Result:
     if op.step not in _STEPS or op.volume >= volumes.NEW:
-        raise FsError(errno.EINVAL, f"step {op.step} of a move of volume {op.volume}")
+        raise FsError(errno.EINVAL, f"invalid move step {op.step} or volume {op.volume}")
     if (fence := succession.fence(txn)) is not None and op.step != Leave.ABORT:
         raise FsError(errno.EROFS, succession.text(fence))
-    buffer, (phases, step) = WriteBuffer(txn), _STEPS[op.step]
+    buffer = WriteBuffer(txn)
+    phases, step = _STEPS[op.step]
     try:
         before = moves.find(txn, op.volume)
         if before.phase not in phases:
             raise FsError(errno.ESTALE, f"the move is in the phase {before.phase.name}")
         after = step(buffer, ctx, op, before)
-    except CorruptState as damage:  # a quarantine of a volume that is away could never end
+    except CorruptState as damage:
+        # Refuse the step instead of quarantining the volume: if the volume is away, the quarantine could never be lifted.
         raise FsError(errno.EIO, f"the metadata is damaged: {damage}; run `keelfs fsck`") from damage
     moves.store(buffer, op.volume, after)
     buffer.commit()
@@ -60,15 +62,15 @@ def _begin(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
     attempt = move.next_attempt(ctx.wall_ns)
     if move.phase is Phase.HANDED_OVER:
         return replace(move, attempt=attempt, batches=0)
-    _require_sound(txn, op.volume)
-    aborted = tuple([one for one in move.aborted if one[0] != op.group])  # the new attempt discards the old keys
+    _require_not_quarantined(txn, op.volume)
+    aborted = tuple([abort for abort in move.aborted if abort[0] != op.group])  # the new attempt discards the old keys
     return replace(move, phase=Phase.COPYING, attempt=attempt, group=op.group, batches=0, aborted=aborted, why="")
 
 
-def _require_sound(txn: WriteTxn, volume: int) -> None:
+def _require_not_quarantined(txn: WriteTxn, volume: int) -> None:
     load_volume(txn, volume)
-    if (held := quarantine.find(txn, volume)) is not None:
-        raise FsError(errno.EIO, quarantine.text(volume, held))
+    if (record := quarantine.find(txn, volume)) is not None:
+        raise FsError(errno.EIO, quarantine.text(volume, record))
 
 
 def _require_attempt(op: LeaveVolume, move: Move) -> None:
@@ -90,16 +92,18 @@ def _commit(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
     _require_attempt(op, move)
     if move.phase is Phase.HANDED_OVER:
         return replace(move, batches=op.batches)
-    _require_sound(txn, op.volume)
+    _require_not_quarantined(txn, op.volume)
     txn.put(keys.volume(op.volume), codec.encode_volume(load_volume(txn, op.volume)._replace(away=True)))
     return replace(move, phase=Phase.HANDED_OVER, moves=move.moves + 1, batches=op.batches)
 
 
 def _outdated(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
-    """Log the commit that the restore has lost, if the catalog agrees with the owner."""
+    """Redo the commit that a restore has lost, provided that the catalog confirms the new owner."""
     volume = load_volume(txn, op.volume)
-    listed = catalog.place(txn, volume.name)
-    is_same = listed is not None and listed.group == op.group and listed.created_ns == volume.created_ns == op.created_ns
+    placement = catalog.place(txn, volume.name)
+    is_same = (
+        placement is not None and placement.group == op.group and placement.created_ns == volume.created_ns == op.created_ns
+    )
     if not is_same or not catalog.is_outdated(txn, op.volume):
         raise FsError(errno.EBUSY, "its catalog does not show its copy as outdated; try again in a minute")
     committed = _commit(txn, ctx, replace(op, attempt=move.attempt), move)
@@ -124,10 +128,10 @@ def _abort(_txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
 
 
 def _discarded(_txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
-    return replace(move, aborted=tuple([one for one in move.aborted if (one[0], one[2]) != (op.group, op.attempt)]))
+    return replace(move, aborted=tuple([abort for abort in move.aborted if (abort[0], abort[2]) != (op.group, op.attempt)]))
 
 
-#: The phases in which each step is possible, and what it does.
+#: For each step, the phases in which it is valid and the function that applies it.
 _STEPS: Final[dict[int, tuple[tuple[Phase, ...], Callable[[WriteTxn, Context, LeaveVolume, Move], Move]]]] = {
     Leave.BEGIN: ((Phase.HERE, Phase.COPYING, Phase.PAUSED, Phase.HANDED_OVER), _begin),
     Leave.PAUSE: ((Phase.COPYING,), _pause),

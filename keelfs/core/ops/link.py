@@ -1,8 +1,8 @@
 """link: add a name to a file of any type except a directory. Result: inode, parent, former_parent.
 
-Order of errors: ENOENT for the inode, then those of the directory's lookup, EEXIST, EXDEV, EACCES, EPERM for a directory,
-ENOENT for a file that lost its last name, also to the trash (a file that never had a name gets its first), EMLINK.
-Immutable and append-only files get no further names.
+Errors are checked in this order: ENOENT for the inode, the errors of the directory lookup, EEXIST, EXDEV, EACCES, EPERM for a
+directory, ENOENT for a file that was deleted or is in the trash, and EMLINK. A file that never had a name (O_TMPFILE) can be
+linked. Immutable and append-only files cannot.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
     if txn.get(keys.dentry(op.parent, op.name)) is not None:
         raise FsError(errno.EEXIST, f"the name exists in directory {op.parent}")
     if inode.volume != parent.volume:
-        raise FsError(errno.EXDEV, f"inode {op.ino} is of another volume")
+        raise FsError(errno.EXDEV, f"inode {op.ino} belongs to another volume")
     directory.require_writable(txn, ctx.accounting.above, parent, op.cred)
     require_unprotected(inode)
     if inode.is_dir:
-        raise FsError(errno.EPERM, "a directory has one name")
+        raise FsError(errno.EPERM, "cannot create a hard link to a directory")
     if inode.nlink == 1 and not inode.parent:
         raise FsError(errno.ENOENT, f"inode {op.ino} is a copy that has no name yet")
     if not inode.nlink and not orphan_mark.decode(txn.get(keys.orphan(op.ino)) or orphan_mark.encode()).unnamed:

@@ -1,8 +1,8 @@
-"""load_nodes: add the next part of a dump to the volume that is loaded from it. Result: count (of batches, after this one).
+"""load_nodes: load the next batch of a dump into a volume. Result: count (the batches loaded so far, including this one).
 
-A batch that was already loaded changes nothing, so it may be sent again. A batch that would leave a gap is EINVAL, as is a dump
-that contradicts itself. After every batch the state is as valid as after any other operation: directories have the entries
-loaded so far, and the ledger what was loaded. So an interrupted load can be continued, or the volume destroyed like any other.
+A batch that was already loaded changes nothing, so it may be sent again. EINVAL if the batch would leave a gap, or if the dump
+is inconsistent. The state is valid after every batch: directories and the ledger reflect exactly the nodes loaded so far. So an
+interrupted load can be resumed, or the volume destroyed like any other.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ _REG: Final = 8
 _LNK: Final = 10
 _DEVICES: Final = (2, 6)
 _TYPES: Final = frozenset({1, *_DEVICES, _DIR, _REG, _LNK, 12})
-_LOCAL: Final = (1 << ORIGIN_SHIFT) - 1
+_LOCAL_SLICE_MASK: Final = (1 << ORIGIN_SHIFT) - 1
 _CHUNKS_MAX: Final = FILE_SIZE_MAX // CHUNK_BYTES
-_DEPTH_MAX: Final = DEPTH_MAX + 16  # the trash has levels of its own
+_DEPTH_MAX: Final = DEPTH_MAX + 16  # the trash adds levels
 
 
 def apply(txn: WriteTxn, ctx: Context, op: LoadNodes) -> Result:
@@ -67,7 +67,7 @@ def apply(txn: WriteTxn, ctx: Context, op: LoadNodes) -> Result:
     if op.batch < progress.batches:
         return Result(count=progress.batches)
     if op.batch > progress.batches:
-        raise FsError(errno.EINVAL, f"batch {op.batch} comes after {progress.batches}")
+        raise FsError(errno.EINVAL, f"expected batch {progress.batches}, got batch {op.batch}")
     buffer = WriteBuffer(txn)
     batch = _Batch(buffer, ctx, op.volume, progress)
     for node in op.nodes:
@@ -94,7 +94,7 @@ class _Directory:
 
 
 class _Batch:
-    """A batch that is being loaded. `txn` is a buffer, so an error refuses the whole batch."""
+    """A batch that is being loaded. `txn` is a buffer, so an error discards the whole batch."""
 
     def __init__(self, txn: WriteBuffer, ctx: Context, volume: int, progress: LoadRecord) -> None:
         self._txn = txn
@@ -102,50 +102,51 @@ class _Batch:
         self._volume = volume
         self._load = progress
         self._origins = dict(progress.origins)
-        self._next = progress.nodes
+        self._next_node = progress.nodes
         self._directories: dict[int, _Directory] = {}
-        # For `charge`, because accounts cannot be changed while the batch may still be refused:
+        # These are collected for `charge`, because accounts must not change while the batch may still be refused.
         self._root: tuple[Inode, Inode] | None = None  # as created, and as in the dump
-        self._opened: list[tuple[int, int]] = []  # new directories and their parents
-        self._limits: list[tuple[Inode, Limits]] = []  # of directories
-        self._owners: list[tuple[Inode, Cost]] = []  # costs for the owners of these inodes
-        self._places: list[tuple[int, Cost]] = []  # costs for directories
-        self._removed: dict[int, tuple[bytes, int]] = {}  # entries of the trash: the name and cookie of new ones
-        self._names = 0  # further names of files
-        self._depths = {0: -1}  # by inode; 0 is above the root
+        self._new_trees: list[tuple[int, int]] = []  # new directories and their parents
+        self._directory_limits: list[tuple[Inode, Limits]] = []
+        self._owner_charges: list[tuple[Inode, Cost]] = []  # costs for the owners of these inodes
+        self._directory_charges: list[tuple[int, Cost]] = []
+        # Inode -> (name, cookie); both are empty unless the entry is new.
+        self._trash_entries: dict[int, tuple[bytes, int]] = {}
+        self._extra_links = 0  # hard links beyond the first name of each file
+        self._depths = {0: -1}  # by inode number; 0 is the parent of the root
 
     def add(self, node: LoadedNode) -> None:
-        """Add a new node, another name of a node, or more chunks of one."""
+        """Add a record of the dump: a new node, a hard link to an earlier node, or more chunks of an earlier node."""
         if node.flags & TRASHED:
             node = node._replace(flags=node.flags & ~TRASHED)
         if node.more:
-            inode = self._earlier(node.more, _REG)
+            inode = self._loaded_file(node.more, _REG)
             if inode.nlink > 1:
                 raise FsError(errno.EINVAL, f"the dump has chunks of node {node.more} after its second name")
             allocated = inode.allocated + self._put_chunks(inode.ino, inode.size, node)
             grown = inode._replace(allocated=allocated)
-            more = Cost(usage.bytes_of(grown) - usage.bytes_of(inode))
-            self._owners.append((inode, more))
-            self._places.append((inode.parent, more))
+            growth = Cost(usage.bytes_of(grown) - usage.bytes_of(inode))
+            self._owner_charges.append((inode, growth))
+            self._directory_charges.append((inode.parent, growth))
             directory.store(self._txn, grown)
             self._note_change(inode)
         elif node.link:
-            inode = self._earlier(node.link)
-            above = self._above(node)
-            if above.inode.flags & TRASH:
-                node = loaded_trash.fit(self._txn, self._ctx, self._load, above.inode, node, inode.ino)
-            parent = self._enter(above, node, inode.ino, inode.mode >> 12)
-            self._places.append((parent, directory.cost_to_gain(self._txn, self._ctx, inode, parent)))
-            self._names += 1
-            named = directory.add_name(self._txn, self._ctx, inode, parent)
-            directory.store(self._txn, named._replace(ctime_ns=inode.ctime_ns))
+            inode = self._loaded_file(node.link)
+            parent_dir = self._parent_of(node)
+            if parent_dir.inode.flags & TRASH:
+                node = loaded_trash.fit(self._txn, self._ctx, self._load, parent_dir.inode, node, inode.ino)
+            parent = self._add_entry(parent_dir, node, inode.ino, inode.mode >> 12)
+            self._directory_charges.append((parent, directory.cost_to_gain(self._txn, self._ctx, inode, parent)))
+            self._extra_links += 1
+            linked_inode = directory.add_name(self._txn, self._ctx, inode, parent)
+            directory.store(self._txn, linked_inode._replace(ctime_ns=inode.ctime_ns))
             self._note_change(inode)
         else:
             self._add_node(node)
 
     def _note_change(self, inode: Inode) -> None:
         if inode.flags & TRASHED:
-            self._removed[inode.ino] = (b"", 0)
+            self._trash_entries[inode.ino] = (b"", 0)
 
     def check_owners(self, owners: tuple[LoadedOwner, ...]) -> None:
         """Raise EINVAL for invalid limits of users and groups."""
@@ -156,49 +157,54 @@ class _Batch:
                 require_sound(limits)
 
     def finish(self) -> None:
-        """Write the records that are written once for all nodes."""
-        txn, ctx, before = self._txn, self._ctx, self._load
-        for one in self._directories.values():
-            inode = one.inode._replace(nlink=one.inode.nlink + one.subdirs, next_cookie=one.cookie, version=ctx.version)
+        """Store the changed directories and the progress of the load, once for the whole batch."""
+        txn, ctx, progress = self._txn, self._ctx, self._load
+        for parent in self._directories.values():
+            nlink = parent.inode.nlink + parent.subdirs
+            inode = parent.inode._replace(nlink=nlink, next_cookie=parent.cookie, version=ctx.version)
             directory.store(txn, inode)
-        txn.put(keys.load(self._volume), codec.encode_load(before._replace(nodes=self._next, batches=before.batches + 1)))
+        txn.put(
+            keys.load(self._volume), codec.encode_load(progress._replace(nodes=self._next_node, batches=progress.batches + 1))
+        )
 
     def charge(self, txn: WriteTxn, accounting: UsageAccounting) -> None:
         """Charge the accounts. This cannot be undone, so nothing may be refused after it."""
-        self._places += [(one.inode.ino, accounting.charge_files(one.files)) for one in self._directories.values()]
+        self._directory_charges += [
+            (parent.inode.ino, accounting.charge_files(parent.files)) for parent in self._directories.values()
+        ]
         if self._root is not None:
             accounting.change_inode(*self._root)
-        accounting.open_trees(self._opened)
-        for owner, cost in self._owners:
+        accounting.open_trees(self._new_trees)
+        for owner, cost in self._owner_charges:
             accounting.charge(owner, cost)
-        accounting.add_to_directories(self._places)
-        for inode, limits in self._limits:
+        accounting.add_to_directories(self._directory_charges)
+        for inode, limits in self._directory_limits:
             accounting.accounts.limit_tree(inode, limits)
-        accounting.add_names(self._volume, self._names)
-        for ino, (label, cookie) in self._removed.items():
+        accounting.add_names(self._volume, self._extra_links)
+        for ino, (label, cookie) in self._trash_entries.items():
             loaded_trash.record(txn, accounting, load(txn, ino), label, cookie)
 
     # --- nodes ---
 
     def _add_node(self, node: LoadedNode) -> None:
-        number, kind, txn = self._next, node.mode >> 12, self._txn
+        number, kind, txn = self._next_node, node.mode >> 12, self._txn
         if number >= self._load.nodes_max:
-            raise FsError(errno.EINVAL, f"the dump has more than the {number} nodes that it speaks of")
+            raise FsError(errno.EINVAL, f"the dump has more than the {number} nodes that it declares")
         if kind not in _TYPES or (number == 0 and kind != _DIR):
             raise FsError(errno.EINVAL, f"node {number} has the mode {node.mode:o}")
-        # begin_load has reserved a range, so a node's place in the dump gives its inode number without a table.
+        # begin_load has reserved a range, so a node's position in the dump gives its inode number without a table.
         ino = self._load.first_ino + number
         parent = 0
         if number:
-            above = self._above(node)
-            if (node.flags | above.inode.flags) & TRASH:
-                node = loaded_trash.fit(txn, self._ctx, self._load, above.inode, node, ino)
-            if above.inode.flags & (TRASH | IMMUTABLE) == TRASH:
-                self._removed[ino] = (node.name, above.cookie)
-            parent = self._enter(above, node, ino, kind)
+            parent_dir = self._parent_of(node)
+            if (node.flags | parent_dir.inode.flags) & TRASH:
+                node = loaded_trash.fit(txn, self._ctx, self._load, parent_dir.inode, node, ino)
+            if parent_dir.inode.flags & (TRASH | IMMUTABLE) == TRASH:
+                self._trash_entries[ino] = (node.name, parent_dir.cookie)
+            parent = self._add_entry(parent_dir, node, ino, kind)
         elif node.flags & TRASH:
             node = node._replace(flags=0)
-        self._next = number + 1
+        self._next_node = number + 1
         if kind == _DIR:
             self._add_directory(node, number, ino, parent)
             return
@@ -214,7 +220,7 @@ class _Batch:
             if not 0 < size <= SYMLINK_MAX:
                 raise FsError(errno.EINVAL, f"the symbolic link {number} has a target of {size} bytes")
             txn.put(keys.symlink(ino), node.target)
-        inode = self._made(node, ino, parent, size, rdev=node.rdev if kind in _DEVICES else 0, allocated=allocated)
+        inode = self._new_inode(node, ino, parent, size, rdev=node.rdev if kind in _DEVICES else 0, allocated=allocated)
         self._directories[node.parent].files.append(inode)
         directory.store(txn, inode)
 
@@ -222,30 +228,31 @@ class _Batch:
         self._depths[ino] = self._depth(parent) + 1
         if self._depths[ino] > _DEPTH_MAX:
             raise FsError(errno.ENAMETOOLONG, f"the dump has more than the {DEPTH_MAX} levels of directories that are allowed")
-        inode = self._made(node, ino, parent, DIRECTORY_SIZE, is_dir=True)
+        inode = self._new_inode(node, ino, parent, DIRECTORY_SIZE, is_dir=True)
         if number:
-            self._owners.append((inode, cost := usage.cost_of(inode)))
-            self._places.append((parent, cost))
+            cost = usage.cost_of(inode)
+            self._owner_charges.append((inode, cost))
+            self._directory_charges.append((parent, cost))
             is_trash = inode.flags & TRASH and not node.parent
-            self._opened.append((ino, 0 if is_trash else parent))
+            self._new_trees.append((ino, 0 if is_trash else parent))
         else:
             self._root = (load(self._txn, ino), inode)
         if node.limits is not None:
             require_sound(node.limits)
-            self._limits.append((inode, node.limits))
+            self._directory_limits.append((inode, node.limits))
         self._directories[number] = _Directory(inode)  # stored at the end
 
     def _depth(self, ino: int) -> int:
         """How many levels a directory is below the root."""
-        passed: list[int] = []
-        while ino not in self._depths and len(passed) <= _DEPTH_MAX:
-            passed.append(ino)
+        path: list[int] = []
+        while ino not in self._depths and len(path) <= _DEPTH_MAX:
+            path.append(ino)
             ino = load(self._txn, ino).parent
-        above = self._depths.get(ino, 0)
-        self._depths.update({one: above + level for level, one in enumerate(reversed(passed), 1)})
-        return above + len(passed)
+        base_depth = self._depths.get(ino, 0)
+        self._depths.update({ancestor: base_depth + level for level, ancestor in enumerate(reversed(path), 1)})
+        return base_depth + len(path)
 
-    def _made(
+    def _new_inode(
         self, node: LoadedNode, ino: int, parent: int, size: int, *, rdev: int = 0, allocated: int = 0, is_dir: bool = False
     ) -> Inode:
         """Create the node's inode."""
@@ -256,9 +263,9 @@ class _Batch:
         if node.flags & JUNCTION:
             self._add_junction(ino, node)
         if node.xattrs or node.acl or node.default_acl:
-            listed, access, default, attribute_bytes = self._put_attributes(ino, node)
-            attributes = (listed, access, default, node.flags, attribute_bytes)
-        # By position, as in inode_creation.new_inode: with names, a load would take a fifth longer.
+            list_bytes, access, default, attribute_bytes = self._put_attributes(ino, node)
+            attributes = (list_bytes, access, default, node.flags, attribute_bytes)
+        # Positional arguments, as in inode_creation.new_inode: keyword arguments would make a load 20% slower.
         fields = (Ino(ino), node.mode, node.uid, node.gid, nlink, size, self._volume, parent, rdev, allocated, cookie)
         times = (node.atime_ns, node.mtime_ns, node.ctime_ns, node.btime_ns)
         return Inode(*fields, *times, version, version, *attributes)
@@ -270,10 +277,10 @@ class _Batch:
         junctions.require_unlisted(self._txn, self._volume, target)
         junctions.enlist(self._txn, self._volume, ino, target)
 
-    def _earlier(self, number: int, kind: int = 0) -> Inode:
-        """A node that was loaded before and is not a directory."""
-        if number >= self._next:
-            raise FsError(errno.EINVAL, f"the dump speaks of node {number} before it comes")
+    def _loaded_file(self, number: int, kind: int = 0) -> Inode:
+        """Return the inode of an earlier node. Raises EINVAL if it is a directory, or not of the file type `kind`, if given."""
+        if number >= self._next_node:
+            raise FsError(errno.EINVAL, f"the dump refers to node {number} before defining it")
         if number in self._directories:
             raise FsError(errno.EINVAL, f"node {number} is a directory")
         inode = load(self._txn, self._load.first_ino + number)
@@ -281,92 +288,94 @@ class _Batch:
             raise FsError(errno.EINVAL, f"node {number} has the mode {inode.mode:o}")
         return inode
 
-    def _above(self, node: LoadedNode) -> _Directory:
+    def _parent_of(self, node: LoadedNode) -> _Directory:
         """The directory that contains the node."""
         parent = self._directories.get(node.parent)
         if parent is None:
-            if node.parent >= self._next:
-                raise FsError(errno.EINVAL, f"the dump speaks of directory {node.parent} before it comes")
+            if node.parent >= self._next_node:
+                raise FsError(errno.EINVAL, f"the dump refers to directory {node.parent} before defining it")
             inode = load(self._txn, self._load.first_ino + node.parent)
             if not inode.is_dir:
-                raise FsError(errno.EINVAL, f"node {node.parent} is no directory")
+                raise FsError(errno.EINVAL, f"node {node.parent} is not a directory")
             parent = self._directories[node.parent] = _Directory(inode)
         return parent
 
-    def _enter(self, parent: _Directory, node: LoadedNode, ino: int, kind: int) -> int:
+    def _add_entry(self, parent: _Directory, node: LoadedNode, ino: int, kind: int) -> int:
         """Write the node's entry. Returns the inode number of its directory."""
-        name, at = node.name, parent.inode.ino
+        name, parent_ino = node.name, parent.inode.ino
         require_name(name, MAKE)
-        if self._txn.get(keys.dentry(at, name)) is not None:
+        if self._txn.get(keys.dentry(parent_ino, name)) is not None:
             raise FsError(errno.EINVAL, f"the dump has a name twice in directory {node.parent}")
-        directory.put_entry(self._txn, at, name, ino, kind, parent.cookie)
+        directory.put_entry(self._txn, parent_ino, name, ino, kind, parent.cookie)
         parent.cookie += 1
         if kind == _DIR:
             parent.subdirs += 1
             if parent.subdirs + parent.inode.nlink > LINK_MAX:
                 raise FsError(errno.EMLINK, f"directory {node.parent} has too many subdirectories")
-        return at
+        return parent_ino
 
     def _put_attributes(self, ino: int, node: LoadedNode) -> tuple[int, int, int, int]:
         """Write the node's attributes. Returns the inode's fields xattr_list, acl, default_acl and attribute_bytes."""
-        names, size, numbers = [name for name, _ in node.xattrs], 0, [0, 0]
+        names = [name for name, _ in node.xattrs]
+        size = 0
+        acl_numbers = [0, 0]
         for name, value in node.xattrs:
-            before = self._txn.get(keys.xattr(ino, name[:XATTR_NAME_MAX]))
-            if name != junctions.TARGET or before != value:  # only `_add_junction` writes that one
+            existing = self._txn.get(keys.xattr(ino, name[:XATTR_NAME_MAX]))
+            if name != junctions.TARGET or existing != value:  # only `_add_junction` may write a junction's target
                 if name == xattrs.POLICY and node.mode >> 12 == _DIR and policies.is_valid(value):
                     self._txn.put(keys.policy(self._volume, ino), codec.MARK)
                 else:
                     xattrs.require_name(name)
-                if name in acl.NAMES or len(value) > XATTR_VALUE_MAX or before is not None:
-                    raise FsError(errno.EINVAL, f"the attribute {name!r} of {len(value)} bytes cannot be")
+                if name in acl.NAMES or len(value) > XATTR_VALUE_MAX or existing is not None:
+                    raise FsError(errno.EINVAL, f"the attribute {name!r} of {len(value)} bytes is invalid or repeated")
                 self._txn.put(keys.xattr(ino, name), value)
             size += len(name) + len(value)
-        for at, (name, value) in enumerate(zip(acl.NAMES, (node.acl, node.default_acl), strict=True)):
+        for index, (name, value) in enumerate(zip(acl.NAMES, (node.acl, node.default_acl), strict=True)):
             if value:
-                good = _good_acl(node, name, value)
-                numbers[at] = acl_store.use(self._txn, self._volume, good)
+                canonical = _canonical_acl(node, name, value)
+                acl_numbers[index] = acl_store.use(self._txn, self._volume, canonical)
                 names.append(name)
-                size += len(name) + len(good)
-        listed = sum(map(len, names)) + len(names)
-        if listed > XATTR_LIST_MAX + len(trash.FULL_NAME) + 1:  # the trash adds this one even to a full list
-            raise FsError(errno.EINVAL, f"the names of a node's attributes take {listed} bytes")
-        return sum(map(xattrs.listed, names)), numbers[0], numbers[1], size
+                size += len(name) + len(canonical)
+        list_bytes = sum(map(len, names)) + len(names)
+        if list_bytes > XATTR_LIST_MAX + len(trash.FULL_NAME) + 1:  # the trash adds its attribute even to a full list
+            raise FsError(errno.EINVAL, f"the names of a node's attributes take {list_bytes} bytes")
+        return sum(map(xattrs.listed, names)), acl_numbers[0], acl_numbers[1], size
 
     # --- data ---
 
     def _put_chunks(self, ino: int, size: int, node: LoadedNode) -> int:
         """Write a file's extents and inline data. Returns the number of allocated bytes."""
         inline = dict(node.inline)
-        covered, last = 0, -1
+        allocated, last = 0, -1
         for chunk in node.chunks:
             number = chunk.number
             if not last < number < _CHUNKS_MAX:
                 raise FsError(errno.EINVAL, f"chunk {number} of a file is repeated, out of order or invalid")
-            before, last = last, number
-            row = self._extents(chunk, size - number * CHUNK_BYTES)
-            value = extents.encode(row)
+            previous, last = last, number
+            extent_list = self._extents(chunk, size - number * CHUNK_BYTES)
+            value = extents.encode(extent_list)
             first = number - extents.run_before(value)
-            if first <= before:
-                raise FsError(errno.EINVAL, f"chunk {number} of a file stands for {number - first} more that it does not have")
-            if before < 0 and node.more and self._has_chunks(ino, first):
+            if first <= previous:
+                raise FsError(errno.EINVAL, f"chunk {number} of a file implies {number - first} earlier chunks that do not fit")
+            if previous < 0 and node.more and self._has_chunks(ino, first):
                 raise FsError(errno.EINVAL, f"chunk {number} of a file is repeated, out of order or invalid")
-            covered += extents.allocated(number, value)
-            if len(row) > 1 or row[0].inline or chunk.again:  # not in most files
-                self._own(chunk, extents.slices(value), inline)
+            allocated += extents.allocated(number, value)
+            if len(extent_list) > 1 or extent_list[0].inline or chunk.again:  # most files skip this
+                self._own_slices(chunk, extents.slices(value), inline)
             if chunk.digests or chunk.classes:
-                self._describe_slices(chunk, row)
+                self._put_digests_and_classes(chunk, extent_list)
             self._txn.put(keys.chunk(ino, number), value)
         if inline:
-            raise FsError(errno.EINVAL, f"the dump has bytes of slice {next(iter(inline))}, which no extent wants")
-        return covered
+            raise FsError(errno.EINVAL, f"the dump has inline data of slice {next(iter(inline))}, which no extent uses")
+        return allocated
 
-    def _describe_slices(self, chunk: LoadedChunk, row: list[Extent]) -> None:
-        sizes = {one.slice: one.size for one in row if not one.inline}
-        for number, given in chunk.digests:
-            slice_id = self._slice(number)
-            digests.keep(self._txn, self._volume, slice_id, sizes.get(slice_id, 0), given)
+    def _put_digests_and_classes(self, chunk: LoadedChunk, extent_list: list[Extent]) -> None:
+        sizes = {extent.slice: extent.size for extent in extent_list if not extent.inline}
+        for number, block_digests in chunk.digests:
+            slice_id = self._map_slice(number)
+            digests.keep(self._txn, self._volume, slice_id, sizes.get(slice_id, 0), block_digests)
         for number, name, since_ns in chunk.classes:
-            if (slice_id := self._slice(number)) in sizes and slice_id != ZEROS:
+            if (slice_id := self._map_slice(number)) in sizes and slice_id != ZEROS:
                 slice_classes.keep(self._txn, self._volume, slice_id, name, since_ns)
 
     def _has_chunks(self, ino: int, first: int) -> bool:
@@ -375,55 +384,57 @@ class _Batch:
         return next(self._txn.scan(keys.chunks(ino), after), None) is not None
 
     def _extents(self, chunk: LoadedChunk, end_max: int) -> list[Extent]:
-        """The chunk's extents with the slice numbers of this cluster.
-        EINVAL if they violate I11 of docs/internals/invariants.md. `end_max`:
-        bytes up to the end of the file."""
-        row, before = [], 0
+        """Return the chunk's extents, with their slice numbers mapped to this cluster.
+
+        `end_max` is the number of bytes from the start of the chunk to the end of the file. Raises EINVAL if the extents
+        violate I11 of docs/internals/invariants.md.
+        """
+        extent_list, previous_end = [], 0
         if not chunk.extents or len(chunk.extents) % extents.RECORD_BYTES:
-            raise FsError(errno.EINVAL, f"{len(chunk.extents)} bytes are no extents")
+            raise FsError(errno.EINVAL, f"{len(chunk.extents)} bytes are not a valid list of extents")
         for pos, length, slice_id, off, size, inline in extents.fields(chunk.extents):
             end = pos + length
             if slice_id == ZEROS:
-                sound = end <= CHUNK_BYTES and not (size or inline) and (not off or length == CHUNK_BYTES)
+                is_valid = end <= CHUNK_BYTES and not (size or inline) and (not off or length == CHUNK_BYTES)
             else:
-                sound = end <= min(CHUNK_BYTES, end_max) and off + length <= size <= CHUNK_BYTES and slice_id > 0
-                slice_id = self._slice(slice_id)
-            if not sound or length <= 0 or pos < before:
+                is_valid = end <= min(CHUNK_BYTES, end_max) and off + length <= size <= CHUNK_BYTES and slice_id > 0
+                slice_id = self._map_slice(slice_id)
+            if not is_valid or length <= 0 or pos < previous_end:
                 raise FsError(errno.EINVAL, f"chunk {chunk.number} has an impossible extent at {pos}, of {length} bytes")
-            row.append(Extent(pos, length, slice_id, off, size, inline))
-            before = end
-        return row
+            extent_list.append(Extent(pos, length, slice_id, off, size, inline))
+            previous_end = end
+        return extent_list
 
-    def _slice(self, number: int) -> int:
-        """The number here of a slice of the dump."""
+    def _map_slice(self, number: int) -> int:
+        """Map a slice number of the dump to its number in this cluster."""
         origin = self._origins.get(number >> ORIGIN_SHIFT)
         if origin is None:
             raise FsError(errno.EINVAL, f"the dump does not say where slice {number} comes from")
-        return origin << ORIGIN_SHIFT | number & _LOCAL
+        return origin << ORIGIN_SHIFT | number & _LOCAL_SLICE_MASK
 
-    def _own(self, chunk: LoadedChunk, all_held: list[Held], inline: dict[int, bytes]) -> None:
-        """Make the chunk an owner of its slices: the first one, or a further one."""
-        again = {self._slice(number) for number in chunk.again}
-        given = {self._slice(number): number for number in inline}
+    def _own_slices(self, chunk: LoadedChunk, chunk_slices: list[Held], inline: dict[int, bytes]) -> None:
+        """Make the chunk an owner of its slices. Data of new inline slices is taken out of `inline` and stored."""
+        repeated_ids = {self._map_slice(number) for number in chunk.again}
+        dump_numbers = {self._map_slice(number): number for number in inline}
         shared: list[Held] = []
-        for held in all_held:
-            if held.slice in again:
-                shared.append(held)
-            if not held.inline:
+        for ref in chunk_slices:
+            if ref.slice in repeated_ids:
+                shared.append(ref)
+            if not ref.inline:
                 continue
-            key = keys.inline(held.slice)
+            key = keys.inline(ref.slice)
             data = self._txn.get(key)
-            if data is None and held.slice not in again and held.slice in given:
-                data = inline.pop(given[held.slice])
+            if data is None and ref.slice not in repeated_ids and ref.slice in dump_numbers:
+                data = inline.pop(dump_numbers[ref.slice])
                 self._txn.put(key, data)
-            elif held.slice not in again:
-                raise FsError(errno.EINVAL, f"the bytes of slice {held.slice} are missing, or come twice")
-            if data is None or len(data) != held.size:
-                raise FsError(errno.EINVAL, f"slice {held.slice} has not its {held.size} bytes")
+            elif ref.slice not in repeated_ids:
+                raise FsError(errno.EINVAL, f"the bytes of slice {ref.slice} are missing or repeated")
+            if data is None or len(data) != ref.size:
+                raise FsError(errno.EINVAL, f"inline slice {ref.slice} does not have the expected {ref.size} bytes")
         slices.share(self._txn, shared)
 
 
-def _good_acl(node: LoadedNode, name: bytes, value: bytes) -> bytes:
+def _canonical_acl(node: LoadedNode, name: bytes, value: bytes) -> bytes:
     """The ACL in its canonical form; EINVAL if it does not fit the node."""
     entries = acl.decode(value)
     acl.require_valid(entries)
@@ -432,5 +443,5 @@ def _good_acl(node: LoadedNode, name: bytes, value: bytes) -> bytes:
     else:
         fits = node.mode >> 12 != _LNK and acl.says_more(entries) and acl.mode_bits(entries) == node.mode & 0o777
     if not fits:
-        raise FsError(errno.EINVAL, f"an ACL does not go with mode {node.mode:o}")
+        raise FsError(errno.EINVAL, f"an ACL does not match mode {node.mode:o}")
     return acl.encode(entries)

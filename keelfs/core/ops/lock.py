@@ -1,9 +1,13 @@
-"""set_lock and cancel_lock: locks on ranges of an inode, for the owners of a session.
+"""set_lock and cancel_lock: locks on ranges of an inode, for the lock owners of a session.
 
-Result of set_lock: inode at the time when the lock is granted, so that the client sees what the previous holder wrote; count =
-1 if the lock is not granted but queued under (session, seq); granted: the waiting requests that got released locks. EAGAIN if
-another lock conflicts and `wait` is not set, EDEADLK if waiting would be a deadlock (record locks only; flock waits forever, as
-in Linux), ENOLCK beyond the limits of one inode, EINVAL for an invalid range or type.
+Result of set_lock:
+
+- inode: as of the moment when the lock is granted, so that the client sees what the previous holder wrote.
+- count: 1 if the request was not granted, but queued under (session, seq).
+- granted: the waiting requests that this operation has unblocked.
+
+EAGAIN if another lock conflicts and `wait` is not set. EDEADLK if waiting would deadlock (record locks only; flock waits
+forever, as in Linux). ENOLCK beyond the limits of one inode. EINVAL for an invalid range or type.
 """
 
 from __future__ import annotations
@@ -23,46 +27,47 @@ def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
     """Take, change or release a lock."""
     if not ctx.session or (op.wait and not ctx.seq):
         raise FsError(errno.EINVAL, "a lock needs a session, and a request that waits needs a seq")
-    wanted = requested(ctx.session, op.owner, op.kind, op.type, op.first, op.last, op.pid)
+    request = requested(ctx.session, op.owner, op.kind, op.type, op.first, op.last, op.pid)
     inode = load_for(txn, ctx, op.ino)
     if not inode.is_reg:
-        raise FsError(errno.EINVAL, f"inode {op.ino} is no regular file: its locks are the kernel's own")
-    stored = lock_table.load(txn, op.ino, op.kind)
-    if (blocker := next(stored.blockers(wanted), None)) is None:
-        released = stored.set(wanted)
-        _require_capacity(txn, op, stored)
-        # A release, or a change to a shared lock, may let waiting requests in. They are granted in this same entry.
-        granted = lock_table.store(txn, op.ino, op.kind, stored, stored.grant(released))
+        raise FsError(errno.EINVAL, f"inode {op.ino} is not a regular file, so the kernel handles its locks")
+    lock_set = lock_table.load(txn, op.ino, op.kind)
+    if (blocker := next(lock_set.blockers(request), None)) is None:
+        released = lock_set.set(request)
+        _require_capacity(txn, op, lock_set)
+        # A release or a downgrade may unblock waiting requests. They are granted in the same entry.
+        granted = lock_table.store(txn, op.ino, op.kind, lock_set, lock_set.grant(released))
         return Result(granted=granted) if op.type == F_UNLCK else Result(inode=inode, granted=granted)
     if not op.wait:
-        raise FsError(errno.EAGAIN, f"owner {blocker.owner} of session {blocker.session} is in the way")
+        raise FsError(errno.EAGAIN, f"owner {blocker.owner} of session {blocker.session} holds a conflicting lock")
     # As on Linux, only record locks have deadlock detection.
-    if op.kind == LOCK_RECORD and lock_table.deadlock(txn, op.kind, wanted, stored.blockers(wanted)):
+    if op.kind == LOCK_RECORD and lock_table.deadlock(txn, op.kind, request, lock_set.blockers(request)):
         raise FsError(errno.EDEADLK, f"owner {op.owner} would wait for itself")
-    stored.queue(ctx.seq, wanted)
-    _require_capacity(txn, op, stored)
-    lock_table.store(txn, op.ino, op.kind, stored)
+    lock_set.queue(ctx.seq, request)
+    _require_capacity(txn, op, lock_set)
+    lock_table.store(txn, op.ino, op.kind, lock_set)
     return Result(count=1)
 
 
 def _require_capacity(txn: ReadTxn, op: SetLock, after: StoredLocks) -> None:
-    ino, before = op.ino, partial(lock_table.load, txn, op.ino, op.kind)
-    if len(after.held) > locks.HELD_MAX and len(after.held) > len(before().held):
+    ino = op.ino
+    load_previous = partial(lock_table.load, txn, op.ino, op.kind)
+    if len(after.held) > locks.HELD_MAX and len(after.held) > len(load_previous().held):
         raise FsError(errno.ENOLCK, f"{locks.HELD_MAX} locks are held on inode {ino}")
     if len(after.waiters) > locks.WAITERS_MAX:
-        raise FsError(errno.ENOLCK, f"{locks.WAITERS_MAX} wait for a lock on inode {ino}")
-    if (work := after.downgrade_work()) > locks.DOWNGRADE_WORK_MAX and work > before().downgrade_work():
+        raise FsError(errno.ENOLCK, f"{locks.WAITERS_MAX} requests already wait for a lock on inode {ino}")
+    if (work := after.downgrade_work()) > locks.DOWNGRADE_WORK_MAX and work > load_previous().downgrade_work():
         raise FsError(errno.ENOLCK, f"too many owners wait to turn a write lock on inode {ino} into a read lock")
 
 
 def requested(session: int, owner: int, kind: int, type_: int, first: int, last: int, pid: int) -> Lock:
-    """The lock that a client requests. A flock always covers the whole file. EINVAL for an invalid request."""
+    """Validate a client's request and return it as a Lock. A flock always covers the whole file. Raises EINVAL."""
     if kind == LOCK_FLOCK:
         first, last = 0, LAST
     if kind not in (LOCK_RECORD, LOCK_FLOCK) or not 0 <= type_ <= F_UNLCK or not 0 <= first <= last <= LAST:
-        raise FsError(errno.EINVAL, f"no lock: kind {kind}, type {type_}, range {first}..{last}")
+        raise FsError(errno.EINVAL, f"invalid lock: kind {kind}, type {type_}, range {first}..{last}")
     if not (0 <= owner < 1 << 64 and 0 <= pid < 1 << 32):
-        raise FsError(errno.EINVAL, f"owner {owner}, process {pid}")
+        raise FsError(errno.EINVAL, f"lock owner {owner} or process {pid} is out of range")
     return Lock(session, owner, type_, first, last, pid)
 
 
@@ -72,10 +77,10 @@ def cancel_lock(txn: WriteTxn, ctx: Context, op: CancelLock) -> Result:
     In that case the client holds the lock and must keep or release it. It cannot be undone here, because the owner's previous
     locks in the range are no longer known.
     """
-    waiting = lock_table.wait(txn, ctx.session, op.seq) if 0 <= op.seq < 1 << 64 else None
-    if waiting is None:
+    waiter = lock_table.wait(txn, ctx.session, op.seq) if 0 <= op.seq < 1 << 64 else None
+    if waiter is None:
         return Result(count=1)
-    stored = lock_table.load(txn, waiting.ino, waiting.kind)
-    stored.cancel(ctx.session, waiting.owner, op.seq)
-    lock_table.store(txn, waiting.ino, waiting.kind, stored)
+    lock_set = lock_table.load(txn, waiter.ino, waiter.kind)
+    lock_set.cancel(ctx.session, waiter.owner, op.seq)
+    lock_table.store(txn, waiter.ino, waiter.kind, lock_set)
     return Result()

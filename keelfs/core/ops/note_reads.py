@@ -1,11 +1,12 @@
-"""note_reads: update access times and the use map after reads. Result: count, the inodes whose access time changed.
+"""note_reads: update access times and the use map after reads. Result: count (the inodes whose access time changed).
 
-This needs no permission, and of the inode flags only noatime prevents it. Inodes that are gone or not in the session's volume
-are skipped. The access time only moves forward, at most to the entry's time; one in the future is replaced. Nothing else
-changes, not even `version`: what other mounts have cached stays correct except for this one time, which is not worth an
-invalidation.
+This needs no permission, and noatime is the only inode flag that prevents it. Inodes that are gone or not in the session's
+volume are skipped. The access time only moves forward, at most to the entry's time, except that an access time in the future is
+replaced. Nothing else changes, not even `version`: the caches of other mounts stay correct except for the access time, which is
+not worth an invalidation.
 
-No flag keeps a read out of the use map. The entry's day replaces a later one too, which only a wrong clock can have written.
+The use map records every read, whatever the flags. The entry's day even overwrites a later day, which can only come from a
+wrong clock.
 """
 
 from __future__ import annotations
@@ -24,19 +25,22 @@ from keelfs.core.txn import WriteTxn
 
 def apply(txn: WriteTxn, ctx: Context, op: NoteReads) -> Result:
     atime_ns = min(op.atime_ns, ctx.now_ns)
-    moved = 0
-    for inode in _found(txn, ctx, op.inodes):
+    updated_count = 0
+    for inode in _existing_inodes(txn, ctx, op.inodes):
         if not inode.flags & NOATIME and not atime_ns <= inode.atime_ns <= ctx.now_ns:
             directory.store(txn, inode._replace(atime_ns=atime_ns))
-            moved += 1
+            updated_count += 1
     today = use_pages.day_at(ctx.wall_ns)
-    for inode in _found(txn, ctx, op.used):
+    for inode in _existing_inodes(txn, ctx, op.used):
         use_pages.set_day(txn, inode.volume, inode.ino, today)
-    return Result(count=moved)
+    return Result(count=updated_count)
 
 
-def _found(txn: WriteTxn, ctx: Context, inodes: tuple[Ino, ...]) -> Iterator[Inode]:
+def _existing_inodes(txn: WriteTxn, ctx: Context, inodes: tuple[Ino, ...]) -> Iterator[Inode]:
     for ino in dict.fromkeys(inodes):
         value = txn.get(keys.inode(ino))
-        if value is not None and (inode := codec.decode_inode(ino, value)).volume == (ctx.volume or inode.volume):
+        if value is None:
+            continue
+        inode = codec.decode_inode(ino, value)
+        if not ctx.volume or inode.volume == ctx.volume:
             yield inode

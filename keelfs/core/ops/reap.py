@@ -1,7 +1,7 @@
 """reap: delete orphans that no session has open, and release their slices.
 
-Result: count = inodes deleted, first = inodes that wait for another Reap, because one step has its limits. An inode that got a
-name, is gone, or never was an orphan is skipped, because the leader's knowledge may be older than the state.
+Result: count (the inodes deleted), first (the inodes left for another Reap, because the work of a step is limited). An inode
+that has been linked, is gone, or never was an orphan is skipped, because the leader's list may be out of date.
 """
 
 from __future__ import annotations
@@ -17,33 +17,35 @@ from keelfs.core.snapshots import preserving
 from keelfs.core.tree import directory, inode_removal, orphan_mark
 from keelfs.core.txn import WriteTxn
 
-#: From this many inodes on, looking for any lock at all costs less than looking for the locks of each.
-_MANY: Final = 16
-#: extents.work of a small file. Snapshots add little to that, so their slowdown counts only for the rest.
+#: With at least this many inodes, one check whether any lock exists is cheaper than a lookup for each inode.
+_LOCK_SCAN_THRESHOLD: Final = 16
+#: The `extents.work` of a small file. Snapshots add little to it, so their slowdown applies only to the work beyond it.
 _ONE_SLICE_WORK: Final = 4
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
     if op.chunk_limit < 1:
-        raise FsError(errno.EINVAL, "chunk_limit is at least 1")
-    removed = waiting = work = slowdown = 0
-    locked = len(op.inodes) < _MANY or next(iter(txn.scan(keys.LOCKS)), None) is not None
+        raise FsError(errno.EINVAL, "chunk_limit must be at least 1")
+    removed = deferred = work = slowdown = 0
+    may_have_locks = len(op.inodes) < _LOCK_SCAN_THRESHOLD or next(iter(txn.scan(keys.LOCKS)), None) is not None
     for ino in op.inodes:
         value = txn.get(keys.inode(ino))
         if value is None or txn.get(keys.orphan(ino)) is None:
             continue
         if work >= inode_removal.STEP_WORK:
-            waiting += 1
+            deferred += 1
             continue
         inode = codec.decode_inode(ino, value)
         slowdown = slowdown or preserving.slowdown(txn, inode.volume)
-        left, _, more = inode_removal.shrink(txn, ctx, inode, max(op.chunk_limit // slowdown, 1), locked=locked)
-        work += max(more, slowdown - 1) + max(more - _ONE_SLICE_WORK, 0) * (slowdown - 1)
-        if left is None:
+        remainder, _, inode_work = inode_removal.shrink(
+            txn, ctx, inode, max(op.chunk_limit // slowdown, 1), locked=may_have_locks
+        )
+        work += max(inode_work, slowdown - 1) + max(inode_work - _ONE_SLICE_WORK, 0) * (slowdown - 1)
+        if remainder is None:
             ctx.accounting.remove_inode(inode)
             removed += 1
         else:
-            directory.store(txn, left)
+            directory.store(txn, remainder)
             txn.put(keys.orphan(ino), orphan_mark.encode())  # a partly deleted file cannot get a name
-            waiting += 1
-    return Result(first=waiting, count=removed)
+            deferred += 1
+    return Result(first=deferred, count=removed)

@@ -1,10 +1,12 @@
-"""receive_volume: the steps of a move at its target (cluster/moves.py). Result: count 1 = repeat the step, it has more work;
-first 1 = it has thawed the volume.
+"""receive_volume: apply one step of a move in the target Raft group (cluster/moves.py).
 
-The source may send each step again, and an old one may arrive late. ESTALE: the step belongs to an earlier ticket, or the
-target lacks what it builds on. EAGAIN: the volume is still leaving this group.
+Result: count (1 if the step has more work and must be repeated), first (1 if it has thawed the volume).
 
-The target notes each key that it adds. So it can discard a partial copy exactly, and a batch can change no other key.
+The source may resend any step, and an old step may arrive late. ESTALE if the step belongs to an earlier ticket, or the target
+has not applied the steps before it. EAGAIN if the volume is still leaving this group.
+
+The target stores a marker for each key that it adds. So it can discard exactly the keys of a partial copy, and a batch cannot
+change any other key.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ from keelfs.core.naming import require_volume_name
 from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import WriteBuffer
 
-#: Of one step, which blocks other operations for some 10 ms.
+#: The most keys in one step, which then blocks other operations for about 10 ms.
 KEYS_MAX: Final = 1000
-#: Each move may skip a stripe of each group. Snapshots need inode numbers below 2^48.
+#: Snapshots need inode numbers below 2^48. Moves use numbers up, because each may skip a stripe of every group.
 _INODES_MAX: Final = 15 << 44
-_VERSION_MAX: Final = 1 << 43  # half of what the wire has
+_VERSION_MAX: Final = 1 << 43  # half of the range that the wire format allows
 _COUNTER_MAX: Final = 1 << ORIGIN_SHIFT + 8
 
 
@@ -46,7 +48,7 @@ class Receive(enum.IntEnum):
 
 def apply(txn: WriteTxn, ctx: Context, op: ReceiveVolume) -> Result:
     if op.step not in _STEPS or not volumes.CLUSTER < op.volume < volumes.NEW:
-        raise FsError(errno.EINVAL, f"step {op.step} of a move of volume {op.volume}")
+        raise FsError(errno.EINVAL, f"invalid move step {op.step} or volume {op.volume}")
     if (fence := succession.fence(txn)) is not None:
         raise FsError(errno.EROFS, succession.text(fence))
     buffer = WriteBuffer(txn)
@@ -55,7 +57,8 @@ def apply(txn: WriteTxn, ctx: Context, op: ReceiveVolume) -> Result:
         if before is moves.NEVER_MOVED and txn.get(keys.volume(op.volume)) is None:
             before = Move(Phase.GONE)
         after, has_more = _STEPS[op.step](buffer, op, before)
-    except CorruptState as damage:  # a quarantine of a volume that is away could never end
+    except CorruptState as damage:
+        # Refuse the step instead of quarantining the volume: if the volume is away, the quarantine could never be lifted.
         raise FsError(errno.EINVAL, f"the keys of the move are invalid: {damage}") from damage
     if has_thawed := before.is_frozen != after.is_frozen:
         after = replace(after, since=succession.log_index(txn, ctx), arrived_ns=ctx.entry_ns)
@@ -66,14 +69,18 @@ def apply(txn: WriteTxn, ctx: Context, op: ReceiveVolume) -> Result:
 
 
 def raise_numbers(txn: WriteTxn, ctx: Context, op: RaiseNumbers) -> Result:
-    """Raise counters and version to the source's. The entry has no volume, because a mirror of some volumes needs it too."""
+    """Raise this group's counters and version to at least those of a move's source.
+
+    The log entry belongs to no volume, because a mirror that follows only some volumes must apply it too.
+    """
     if len(op.counters) != len(keys.FIRST_NUMBER) or max(op.counters) > _COUNTER_MAX or op.version > _VERSION_MAX:
         raise FsError(errno.EINVAL, "the counters or the version of the move's source are out of range")
     try:
-        own = volumes.counters(txn)
-    except CorruptState as damage:  # it would stop the group, because the entry has no volume
+        local_counters = volumes.counters(txn)
+    except CorruptState as damage:
+        # The entry has no volume that could be quarantined, so an uncaught CorruptState would stop the whole group.
         raise FsError(errno.EIO, f"its metadata is damaged: {damage}; run `keelfs fsck --repair`") from damage
-    if op.counters[0] > max(own[0], _INODES_MAX):
+    if op.counters[0] > max(local_counters[0], _INODES_MAX):
         raise FsError(errno.EOVERFLOW, "the volume's inode numbers are too high for snapshots; load a dump of it instead")
     numbers.raise_to(txn, op.counters)
     if op.version > ctx.version:
@@ -99,8 +106,8 @@ def _begin(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     if txn.get(keys.volume_name(op.name)) not in (None, codec.encode_count(op.volume)):
         raise FsError(errno.EEXIST, "it has another volume of that name")
     move = replace(move, moves=op.moves, attempt=op.attempt, group=op.group, batches=0)
-    if rest := _drop_notes(txn, op.volume, move, with_keys=True):
-        return replace(rest, phase=Phase.DISCARDING), True
+    if unfinished := _drop_markers(txn, op.volume, move, with_keys=True):
+        return replace(unfinished, phase=Phase.DISCARDING), True
     volumes.drop_record(txn, op.volume)
     txn.put(keys.volume(op.volume), codec.encode_volume(Volume(op.volume, op.name, Ino(0), "{}", 0, False, away=True)))
     txn.put(keys.volume_name(op.name), codec.encode_count(op.volume))
@@ -116,14 +123,14 @@ def _keys(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     _require_arriving(op, move)
     if op.batch < move.batches:
         return move, False
-    every = (*op.keys, *op.deleted)
-    if len(op.keys) != len(op.values) or len(every) > KEYS_MAX:
-        raise FsError(errno.EINVAL, f"a batch has at most {KEYS_MAX} keys, each with a value")
-    if any(key[:1] not in move_keys.MOVING or len(key) > moves.KEY_BYTES_MAX for key in every):
+    all_keys = (*op.keys, *op.deleted)
+    if len(op.keys) != len(op.values) or len(all_keys) > KEYS_MAX:
+        raise FsError(errno.EINVAL, f"a batch must have at most {KEYS_MAX} keys, each with a value")
+    if any(key[:1] not in move_keys.MOVING or len(key) > moves.KEY_BYTES_MAX for key in all_keys):
         raise FsError(errno.EINVAL, "a batch has a key that does not move with a volume")
     for key in op.deleted:
-        if txn.get(note := keys.received(op.volume) + key) is not None:
-            txn.delete(note)
+        if txn.get(marker := keys.received(op.volume) + key) is not None:
+            txn.delete(marker)
             txn.delete(key)
     for key, value in zip(op.keys, op.values, strict=True):
         _put(txn, op.volume, key, value)
@@ -131,19 +138,20 @@ def _keys(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
 
 
 def _put(txn: WriteTxn, volume: int, key: bytes, value: bytes) -> None:
-    decoded, note = require(key, value), keys.received(volume) + key
+    decoded = require(key, value)
+    marker = keys.received(volume) + key
     if key == keys.volume(volume):
         assert isinstance(decoded, Volume)
         if txn.get(keys.volume_name(decoded.name)) != codec.encode_count(volume) or decoded.destroyed or decoded.loading:
             raise FsError(errno.EINVAL, "a batch has the record of another volume")
         txn.put(key, codec.encode_volume(decoded._replace(away=True)))
         return
-    is_new = txn.get(note) is None
-    # The key that tells the volume, such as the inode of an entry, may come later.
+    is_new = txn.get(marker) is None
+    # CLUSTER is accepted because the key that identifies the volume, such as the inode of an entry, may arrive later.
     if (is_new and txn.get(key) is not None) or volumes.of_key(txn, key, value) not in (volume, volumes.CLUSTER):
         raise FsError(errno.EINVAL, f"a batch has a key of another volume: {key[:20]!r}")
     if is_new:
-        txn.put(note, codec.MARK)
+        txn.put(marker, codec.MARK)
     txn.put(key, value)
 
 
@@ -162,8 +170,8 @@ def _activate(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]
 def _release(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     if move.phase is not Phase.ARRIVED or move.moves != op.moves + 1:
         return move, False
-    if rest := _drop_notes(txn, op.volume, move, with_keys=False):
-        return rest, True
+    if unfinished := _drop_markers(txn, op.volume, move, with_keys=False):
+        return unfinished, True
     return replace(move, phase=Phase.HERE, batches=0), False
 
 
@@ -171,26 +179,28 @@ def _discard(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     if move.phase not in (Phase.ARRIVING, Phase.DISCARDING, Phase.GONE) or (op.moves, op.attempt) < move.ticket:
         return move, False
     move = replace(move, moves=op.moves, attempt=op.attempt, batches=0)
-    if rest := _drop_notes(txn, op.volume, move, with_keys=True):
-        return replace(rest, phase=Phase.DISCARDING), True
+    if unfinished := _drop_markers(txn, op.volume, move, with_keys=True):
+        return replace(unfinished, phase=Phase.DISCARDING), True
     volumes.drop_record(txn, op.volume)
     return replace(move, phase=Phase.GONE), False
 
 
-def _drop_notes(txn: WriteTxn, volume: int, move: Move, *, with_keys: bool) -> Move | None:
-    """Drop some notes, and return the record for the next step. None: a scan from the start finds no more.
+def _drop_markers(txn: WriteTxn, volume: int, move: Move, *, with_keys: bool) -> Move | None:
+    """Delete the next batch of markers, and with `with_keys` also the keys that they mark.
 
-    A step continues behind the last one, because a scan passes over every deleted key that is not checkpointed yet."""
+    Return the move's record for the next step, or None once a scan from the start finds no markers. Each step resumes where the
+    previous one stopped, because a scan must skip over every deleted key that is not checkpointed yet.
+    """
     prefix = keys.received(volume)
     after = prefix + bytes.fromhex(move.dropped) if move.dropped else b""
-    notes = [note for note, _ in islice(txn.scan(prefix, after), KEYS_MAX)]
-    for note in notes:
-        txn.delete(note)
+    markers = [marker for marker, _ in islice(txn.scan(prefix, after), KEYS_MAX)]
+    for marker in markers:
+        txn.delete(marker)
         if with_keys:
-            txn.delete(note[len(prefix) :])
-    if not notes and not after:
+            txn.delete(marker[len(prefix) :])
+    if not markers and not after:
         return None
-    return replace(move, dropped=notes[-1][len(prefix) :].hex() if notes else "")
+    return replace(move, dropped=markers[-1][len(prefix) :].hex() if markers else "")
 
 
 _STEPS: Final[dict[int, Callable[[WriteTxn, ReceiveVolume, Move], tuple[Move, bool]]]] = {

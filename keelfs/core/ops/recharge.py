@@ -1,5 +1,6 @@
-"""recharge: charge the next directories of a file for its current size, after a change that could not reach all of them
-(accounting.py). Does nothing if the file has no such backlog. ENOSPC if the directories would hold more than can be counted.
+"""recharge: charge the next directories in a hard-linked file's backlog for its current size (accounting.py).
+
+Does nothing if the file has no backlog. ENOSPC if the usage of a directory would overflow.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""unlink, rmdir and remove_tree: remove a name. Result: inode as left (nlink 0 = now an orphan; in the trash it has one name),
-parent.
+"""unlink, rmdir and remove_tree: remove a name.
+
+Result: inode (after the removal: nlink is 0 for an orphan, and in the trash it has one name), parent.
 
 An orphan and its data stay until Reap, because the file may be open.
 """
@@ -22,17 +23,20 @@ from keelfs.core.tree.open_run import OpenDirectory, OpenRun, RunOfOne
 @RunOfOne
 def unlink(run: OpenRun, op: Unlink) -> Result:
     """Remove a name of anything except a directory."""
-    place, entry, inode = _find(run, op, UNLINK)
+    parent, entry, inode = _find(run, op, UNLINK)
     if inode.is_dir:
         raise FsError(errno.EISDIR, f"inode {inode.ino} is a directory")
-    return _removed(run, place, op.name, entry, trash.lose_name(run, inode, place, op.name))
+    return _finish_removal(run, parent, op.name, entry, trash.lose_name(run, inode, parent, op.name))
 
 
 @RunOfOne
 def rmdir(run: OpenRun, op: RmDir) -> Result:
-    """Remove an empty directory. With a mark, only one that is still as it was created: by the caller, or by the user
-    whose " UID:GID" ends the mark."""
-    place, entry, inode = _find(run, op, RMDIR)
+    """Remove an empty directory.
+
+    With `mark`, the directory must have that extended attribute, and its protection must be unchanged since its creation. The
+    creator is taken to be the directory's owner if the attribute's value ends with that " UID:GID", and else the caller.
+    """
+    parent, entry, inode = _find(run, op, RMDIR)
     if not inode.is_dir:
         raise FsError(errno.ENOTDIR, f"inode {inode.ino} is not a directory")
     if not directory.is_empty(run.txn, inode.ino):
@@ -40,30 +44,30 @@ def rmdir(run: OpenRun, op: RmDir) -> Result:
     if op.mark:
         if run.txn.get(keys.xattr(inode.ino, op.mark)) != op.mark_value:
             raise FsError(errno.ENODATA, f"directory {inode.ino} does not have the mark")
-        names_owners = op.mark_value.endswith(b" %d:%d" % (inode.uid, inode.gid))
-        creator = Cred(inode.uid, inode.gid, skip_checks=True) if names_owners else op.cred
-        if losses := barriers.own_protection(run.txn, place.inode, inode, creator):
+        mark_has_owner = op.mark_value.endswith(b" %d:%d" % (inode.uid, inode.gid))
+        creator = Cred(inode.uid, inode.gid, skip_checks=True) if mark_has_owner else op.cred
+        if losses := barriers.own_protection(run.txn, parent.inode, inode, creator):
             raise FsError(errno.EPERM, f"directory {inode.ino} has its own {names_of(losses)}")
-    return _removed(run, place, op.name, entry, trash.lose_name(run, inode, place, op.name))
+    return _finish_removal(run, parent, op.name, entry, trash.lose_name(run, inode, parent, op.name))
 
 
 def _find(run: OpenRun, op: Unlink | RmDir | RemoveTree, dots: tuple[int, int]) -> tuple[OpenDirectory, Dentry, Inode]:
-    """The directory, the entry and its inode, if the caller may remove it."""
-    place = run.enter(op.parent, op.cred)
+    """Return the parent directory, the entry and its inode. Raises FsError unless the caller may remove the entry."""
+    parent = run.enter(op.parent, op.cred)
     require_name(op.name, dots)
     entry = directory.find_existing(run.txn, op.parent, op.name)
-    if not isinstance(op, RemoveTree) and op.in_trash and not run.is_removed(place):
+    if not isinstance(op, RemoveTree) and op.in_trash and not run.is_removed(parent):
         raise FsError(errno.EBUSY, f"directory {op.parent} has been restored from the trash")
     inode = run.load(entry.ino)
-    run.require_removal(place, inode)
-    return place, entry, inode
+    run.require_removal(parent, inode)
+    return parent, entry, inode
 
 
-def _removed(run: OpenRun, place: OpenDirectory, name: bytes, entry: Dentry, lost: trash.Lost) -> Result:
+def _finish_removal(run: OpenRun, parent: OpenDirectory, name: bytes, entry: Dentry, removal: trash.Lost) -> Result:
     """Delete the entry of an inode that has lost this name, and store the inode."""
-    directory.delete_entry(run.txn, place.inode.ino, name, entry.cookie)
-    run.store(lost.inode)
-    return Result(0, "", lost.inode, run.touch(place, -(entry.type == DIRECTORY_TYPE)), arrivals=lost.arrivals)
+    directory.delete_entry(run.txn, parent.inode.ino, name, entry.cookie)
+    run.store(removal.inode)
+    return Result(0, "", removal.inode, run.touch(parent, -(entry.type == DIRECTORY_TYPE)), arrivals=removal.arrivals)
 
 
 @RunOfOne
@@ -76,35 +80,45 @@ def remove_tree(run: OpenRun, op: RemoveTree) -> Result:
     """
     if op.split:
         return _split(run, op)
-    place, entry, inode = _find(run, op, RMDIR)
+    parent, entry, inode = _find(run, op, RMDIR)
     if inode.is_dir:
-        _require_right(run, op, place, inode)
-    has_others = inode.nlink > 1 and not inode.is_dir
-    taken = None if op.skip_trash or has_others or not trash.takes(run, place) else trash.keep(run, inode, place, op.name)
-    if taken is None and inode.is_dir:
-        return _removed(run, place, op.name, entry, trash.Lost(tree_removal.detach(run.txn, run.ctx, inode)))._replace(count=1)
-    return _removed(run, place, op.name, entry, taken or trash.Lost(directory.lose_name(run.txn, run.ctx, inode, op.parent)))
+        _require_tree_permission(run, op, parent, inode)
+    has_other_links = inode.nlink > 1 and not inode.is_dir
+    use_trash = not (op.skip_trash or has_other_links) and trash.takes(run, parent)
+    trashed = trash.keep(run, inode, parent, op.name) if use_trash else None
+    if trashed is None and inode.is_dir:
+        detached = trash.Lost(tree_removal.detach(run.txn, run.ctx, inode))
+        return _finish_removal(run, parent, op.name, entry, detached)._replace(count=1)
+    removal = trashed or trash.Lost(directory.lose_name(run.txn, run.ctx, inode, op.parent))
+    return _finish_removal(run, parent, op.name, entry, removal)
 
 
 def _split(run: OpenRun, op: RemoveTree) -> Result:
-    """Make a part of a tree in the trash an entry of its own, which frees its owner's quota. What does not fit into the owner's
-    budget is deleted. ENOENT unless it is such a part with one name."""
-    txn, ctx, place = run.txn, run.ctx, run.enter(op.parent, op.cred)
+    """Split an inode off a tree in the trash and make it a separate trash entry, which frees its owner's quota.
+
+    If it exceeds the owner's budget, a file is deleted, and a directory is refused with EDQUOT. ENOENT unless the inode is
+    inside such a tree and has a single name.
+    """
+    txn, ctx = run.txn, run.ctx
+    parent = run.enter(op.parent, op.cred)
     entry = directory.find_existing(txn, op.parent, op.name)
-    inode, kept = run.load(entry.ino), trash.of_volume(txn, place.inode.volume)
-    if kept is None or kept.ino != ctx.accounting.above(op.parent)[-1] or place.inode.flags & TRASH or not inode.parent:
-        raise FsError(errno.ENOENT, f"inode {inode.ino} is no part of a tree in the trash, or has other names")
-    taken = trash.keep(run, inode, place, op.name)
-    if taken is None and inode.is_dir:
-        raise FsError(errno.EDQUOT, f"directory {inode.ino} does not fit into its owner's budget")  # it may hold others' files
-    return _removed(run, place, op.name, entry, taken or trash.Lost(directory.lose_name(txn, ctx, inode, op.parent)))
+    inode = run.load(entry.ino)
+    trash_record = trash.of_volume(txn, parent.inode.volume)
+    is_in_trash = trash_record is not None and trash_record.ino == ctx.accounting.above(op.parent)[-1]
+    if not is_in_trash or parent.inode.flags & TRASH or not inode.parent:
+        raise FsError(errno.ENOENT, f"inode {inode.ino} is not part of a tree in the trash, or has other names")
+    trashed = trash.keep(run, inode, parent, op.name)
+    if trashed is None and inode.is_dir:
+        # The directory must not be deleted, because it may contain files of other users.
+        raise FsError(errno.EDQUOT, f"directory {inode.ino} does not fit into its owner's budget")
+    return _finish_removal(run, parent, op.name, entry, trashed or trash.Lost(directory.lose_name(txn, ctx, inode, op.parent)))
 
 
-def _require_right(run: OpenRun, op: RemoveTree, place: OpenDirectory, inode: Inode) -> None:
+def _require_tree_permission(run: OpenRun, op: RemoveTree, parent: OpenDirectory, inode: Inode) -> None:
     cred = op.cred
     if cred.skip_checks or cred.uid == 0:
         return
     if inode.uid != cred.uid:
         raise FsError(errno.EPERM, f"directory {inode.ino} belongs to uid {inode.uid}, not {cred.uid}")
-    if op.skip_trash or not trash.takes(run, place):
-        raise FsError(errno.EPERM, "only root may remove a tree for good this way; rm -r does it for its owner")
+    if op.skip_trash or not trash.takes(run, parent):
+        raise FsError(errno.EPERM, "only root may delete a tree permanently this way; its owner can use rm -r")

@@ -2,7 +2,7 @@
 directory), other, first (the new cookie, if the entry comes from another directory).
 
 Errors have the order of renameat2(2) in Linux: EINVAL for flags, both directories, EXDEV, EBUSY for "." and "..", ENOENT for
-the source, EEXIST or ENOENT by the flags, EINVAL for a move into the own subtree, ENOTEMPTY onto an ancestor. If both names are
+the source, EEXIST or ENOENT by the flags, EINVAL for a move into its own subtree, ENOTEMPTY onto an ancestor. If both names are
 the same file, nothing happens. Then come permissions, types, EMLINK and ENOTEMPTY, and last EDQUOT if a directory has no room
 for what is moved to it and ENAMETOOLONG if a tree would be too deep.
 
@@ -38,21 +38,26 @@ _FLAGS: Final = (0, RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT, RENAME_N
 
 
 class _Move(NamedTuple):
-    """The directories (one object if they are the same), entries and inodes of a rename."""
+    """The directories, entries and inodes of a rename.
+
+    `source` and `target` are the same object for a rename within one directory. `victim` is the inode that has the new name
+    before the rename, if any.
+    """
 
     source: OpenDirectory
     target: OpenDirectory
     entry: Dentry
     inode: Inode
-    there: Dentry | None
+    victim_entry: Dentry | None
     victim: Inode | None
 
 
 @RunOfOne
 def apply(run: OpenRun, op: Rename) -> Result:
     if op.flags not in _FLAGS:
-        raise FsError(errno.EINVAL, f"rename flags {op.flags:#x}")
-    txn, ctx, move = run.txn, run.ctx, _find(run, op)
+        raise FsError(errno.EINVAL, f"invalid rename flags {op.flags:#x}")
+    txn, ctx = run.txn, run.ctx
+    move = _find(run, op)
     source, target, _, inode, _, victim = move
     if victim is not None and victim.ino == inode.ino:
         return Result(0, "", inode, source.inode, None if source is target else target.inode)
@@ -85,39 +90,41 @@ def _find(run: OpenRun, op: Rename) -> _Move:
     source = run.enter(op.parent, op.cred)
     target = source if op.parent2 == op.parent else run.enter(op.parent2, op.cred)
     if source.inode.volume != target.inode.volume:
-        raise FsError(errno.EXDEV, "the directories are of different volumes")
+        raise FsError(errno.EXDEV, "the directories belong to different volumes")
     refuse_dots(op.name, RENAME)
     refuse_dots(op.name2, MAKE if op.flags & RENAME_NOREPLACE else RENAME)
     require_name(op.name, RENAME)
     entry = directory.find_existing(run.txn, op.parent, op.name)
     require_name(op.name2, RENAME)
-    there = directory.find(run.txn, op.parent2, op.name2)
-    if there is not None and op.flags & RENAME_NOREPLACE:
+    victim_entry = directory.find(run.txn, op.parent2, op.name2)
+    if victim_entry is not None and op.flags & RENAME_NOREPLACE:
         raise FsError(errno.EEXIST, f"the new name exists in directory {op.parent2}")
-    if there is None and op.flags == RENAME_EXCHANGE:
+    if victim_entry is None and op.flags == RENAME_EXCHANGE:
         raise FsError(errno.ENOENT, f"the new name does not exist in directory {op.parent2}")
     if source is not target and target.inode.nlink:
         if entry.type == _DIR and entry.ino in run.ctx.accounting.above(op.parent2):
             raise FsError(errno.EINVAL, f"directory {op.parent2} is inside directory {entry.ino}")
-        if there is not None and there.type == _DIR and there.ino in run.ctx.accounting.above(op.parent):
-            number = errno.EINVAL if op.flags == RENAME_EXCHANGE else errno.ENOTEMPTY
-            raise FsError(number, f"directory {op.parent} is inside directory {there.ino}")
-    victim = None if there is None else run.load(there.ino)
-    return _Move(source, target, entry, run.load(entry.ino), there, victim)
+        if victim_entry is not None and victim_entry.type == _DIR and victim_entry.ino in run.ctx.accounting.above(op.parent):
+            code = errno.EINVAL if op.flags == RENAME_EXCHANGE else errno.ENOTEMPTY
+            raise FsError(code, f"directory {op.parent} is inside directory {victim_entry.ino}")
+    victim = None if victim_entry is None else run.load(victim_entry.ino)
+    return _Move(source, target, entry, run.load(entry.ino), victim_entry, victim)
 
 
 def _require_permission(run: OpenRun, move: _Move, exchange: bool, op: Rename) -> None:
-    """Check permissions (EACCES, EPERM). Types are checked where Linux does: with the permission to remove the replaced
-    inode."""
+    """Check permissions (EACCES, EPERM) and file types (ENOTDIR, EISDIR).
+
+    As in Linux, the types are checked together with the permission to remove the replaced inode.
+    """
     source, target, _, inode, _, victim = move
-    restoring = not run.ctx.session  # users only take things out of the trash
+    restoring = not run.ctx.session  # users may only move entries out of the trash
     run.require_removal(source, inode)
     if victim is None:
         run.require_writable(target, restoring=restoring)
     else:
         run.require_removal(target, victim)
-        for gains in (target, source) if exchange else (target,):
-            run.require_writable(gains, restoring=restoring)
+        for new_parent in (target, source) if exchange else (target,):
+            run.require_writable(new_parent, restoring=restoring)
         if not exchange and inode.is_dir and not victim.is_dir:
             raise FsError(errno.ENOTDIR, f"inode {victim.ino} is not a directory, inode {inode.ino} is")
         if not exchange and victim.is_dir and not inode.is_dir:
@@ -129,76 +136,86 @@ def _require_permission(run: OpenRun, move: _Move, exchange: bool, op: Rename) -
 
 
 def _require_links(move: _Move, exchange: bool) -> None:
-    """EMLINK if one of two directories would get a subdirectory too many."""
+    """Raise EMLINK if either directory would exceed its limit of subdirectories."""
     source, target, _, inode, _, victim = move
-    comes = inode.is_dir and not (victim is not None and victim.is_dir)
-    goes = exchange and victim is not None and victim.is_dir and not inode.is_dir
-    for gains, place in ((comes, target.inode), (goes, source.inode)):
-        if gains and place.nlink >= LINK_MAX:
-            raise FsError(errno.EMLINK, f"directory {place.ino} has {place.nlink} links")
+    target_gains_subdir = inode.is_dir and not (victim is not None and victim.is_dir)
+    source_gains_subdir = exchange and victim is not None and victim.is_dir and not inode.is_dir
+    for gains_subdir, parent in ((target_gains_subdir, target.inode), (source_gains_subdir, source.inode)):
+        if gains_subdir and parent.nlink >= LINK_MAX:
+            raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
 
 
 def _require_quota(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool) -> None:
     """Check the quota of every directory for the sum of what is added and removed."""
     source, target, inode, victim = move.source.inode, move.target.inode, move.inode, move.victim
-    places = _carried(txn, ctx, inode, source, target)
+    charges = _move_charges(txn, ctx, inode, source, target)
     if victim is not None and exchange:
-        places += _carried(txn, ctx, victim, target, source)
+        charges += _move_charges(txn, ctx, victim, target, source)
     elif victim is not None:
-        places.append((target.ino, Cost().plus(directory.cost_to_lose(txn, ctx, victim, target.ino), -1)))
-    ctx.accounting.require_directories(places)
+        charges.append((target.ino, Cost().plus(directory.cost_to_lose(txn, ctx, victim, target.ino), -1)))
+    ctx.accounting.require_directories(charges)
     if inode.flags & TRASHED:
         ctx.accounting.require_release(inode)
 
 
-def _carried(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> list[tuple[int, Cost]]:
-    """The cost that a moved name takes from one directory and adds to the other."""
-    lost = Cost().plus(directory.cost_to_lose(txn, ctx, inode, source.ino), -1)
-    return [(source.ino, lost), (target.ino, directory.cost_to_gain(txn, ctx, inode, target.ino))]
+def _move_charges(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> list[tuple[int, Cost]]:
+    """Return (directory, cost) for both sides of a moved name: a credit for the source and a charge for the target."""
+    credit = Cost().plus(directory.cost_to_lose(txn, ctx, inode, source.ino), -1)
+    return [(source.ino, credit), (target.ino, directory.cost_to_gain(txn, ctx, inode, target.ino))]
 
 
 def _require_depth(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, target: Inode) -> None:
-    """Check a directory that moves down, or leaves the trash, whose own levels had no limit. Another mount may hold a
-    subdirectory and have made LEASED_LEVELS more below it. These cannot be refused any more, so they need room."""
+    """Raise ENAMETOOLONG if a moved directory's tree would exceed DEPTH_MAX.
+
+    This can happen if it moves deeper, or leaves the trash, where the limit did not apply. Another mount may hold a lease on a
+    subdirectory and have created up to LEASED_LEVELS more levels below it. These can no longer be refused, so room is reserved
+    for them.
+    """
     if not inode.is_dir:
         return
-    above, depth = ctx.accounting.above(source.ino), len(ctx.accounting.above(target.ino))
-    is_removed = directory.is_removed(txn, inode.volume, above)
-    if is_removed or depth > len(above):
-        spare = 0 if is_removed or inode.nlink == 2 else LEASED_LEVELS
-        ctx.accounting.require_height(inode.ino, DEPTH_MAX - spare - depth)
+    source_chain = ctx.accounting.above(source.ino)
+    depth = len(ctx.accounting.above(target.ino))
+    is_removed = directory.is_removed(txn, inode.volume, source_chain)
+    if is_removed or depth > len(source_chain):
+        reserve = 0 if is_removed or inode.nlink == 2 else LEASED_LEVELS
+        ctx.accounting.require_height(inode.ino, DEPTH_MAX - reserve - depth)
 
 
 def _replace(run: OpenRun, op: Rename, move: _Move, whiteout: Template | None) -> Result:
-    txn, (source, target, entry, inode, there, victim) = run.txn, move
+    txn = run.txn
+    source, target, entry, inode, victim_entry, victim = move
     directory.delete_entry(txn, op.parent, op.name, entry.cookie)
     if whiteout is not None:
         run.make(source, whiteout, op.name)
     arrivals: Arrivals = ()
-    if victim is not None and there is not None:
-        directory.delete_entry(txn, op.parent2, op.name2, there.cookie)
+    if victim is not None and victim_entry is not None:
+        directory.delete_entry(txn, op.parent2, op.name2, victim_entry.cookie)
         victim, arrivals = trash.lose_name(run, victim, target, op.name2)
         run.store(victim)
     cookie = entry.cookie if source is target else target.inode.next_cookie
     directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, cookie)
-    run.store(inode := directory.move_name(txn, run.ctx, inode, op.parent, op.parent2))
-    fewer = -1 if victim is not None and victim.is_dir else 0
+    inode = directory.move_name(txn, run.ctx, inode, op.parent, op.parent2)
+    run.store(inode)
+    subdir_delta = -1 if victim is not None and victim.is_dir else 0
     if source is target:
-        return Result(0, "", inode, run.touch(source, fewer), None, victim, arrivals=arrivals)
-    moved = 1 if inode.is_dir else 0
-    parents = run.touch(source, -moved), run.touch(target, moved + fewer, cookie + 1)
+        return Result(0, "", inode, run.touch(source, subdir_delta), None, victim, arrivals=arrivals)
+    moved_subdirs = 1 if inode.is_dir else 0
+    parents = run.touch(source, -moved_subdirs), run.touch(target, moved_subdirs + subdir_delta, cookie + 1)
     return Result(0, "", inode, *parents, victim, first=cookie, arrivals=arrivals)
 
 
 def _exchange(run: OpenRun, op: Rename, move: _Move) -> Result:
-    txn, (source, target, entry, inode, there, victim) = run.txn, move
-    assert there is not None
+    txn = run.txn
+    source, target, entry, inode, victim_entry, victim = move
+    assert victim_entry is not None
     assert victim is not None
-    directory.put_entry(txn, op.parent, op.name, victim.ino, there.type, entry.cookie)
-    directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, there.cookie)
-    run.store(inode := directory.move_name(txn, run.ctx, inode, op.parent, op.parent2))
-    run.store(victim := directory.move_name(txn, run.ctx, victim, op.parent2, op.parent))
+    directory.put_entry(txn, op.parent, op.name, victim.ino, victim_entry.type, entry.cookie)
+    directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, victim_entry.cookie)
+    inode = directory.move_name(txn, run.ctx, inode, op.parent, op.parent2)
+    run.store(inode)
+    victim = directory.move_name(txn, run.ctx, victim, op.parent2, op.parent)
+    run.store(victim)
     if source is target:
         return Result(0, "", inode, run.touch(source), None, victim)
-    shift = int(inode.is_dir) - int(victim.is_dir)
-    return Result(0, "", inode, run.touch(source, -shift), run.touch(target, shift), victim)
+    subdir_delta = int(inode.is_dir) - int(victim.is_dir)
+    return Result(0, "", inode, run.touch(source, -subdir_delta), run.touch(target, subdir_delta), victim)

@@ -26,20 +26,22 @@ from keelfs.core.model import CHUNK_BYTES, ZEROS, CopiedRange, Extent, Inode
 from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Limits of one operation, which blocks others for some 20 ms: its chunks; its copies, and the extents of several chunks.
+#: These limits keep one operation from blocking others for more than about 20 ms. EXTENTS_MAX limits both its copied ranges
+#: and, if it has several chunks, their extents.
 CHUNKS_MAX: Final = 256
 EXTENTS_MAX: Final = 2048
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
     copies = sorted(op.copies)
-    for one in copies:
-        if one.slice in (op.slice, ZEROS) or not one.to < one.to + one.length <= op.size <= CHUNK_BYTES:
-            raise FsError(errno.EINVAL, f"slice {op.slice} of {op.size} bytes cannot hold {one}")
-    copied = {one.slice for one in copies}
+    for copy in copies:
+        if copy.slice in (op.slice, ZEROS) or not copy.to < copy.to + copy.length <= op.size <= CHUNK_BYTES:
+            raise FsError(errno.EINVAL, f"slice {op.slice} of {op.size} bytes cannot hold {copy}")
+    source_ids = {copy.slice for copy in copies}
     changes = []
     for inode, index, old in _chunks(txn, ctx, op):
-        new = extents.encode([_moved(one, copies, op) if one.slice in copied else one for one in extents.decode(old)])
+        remapped = [_remapped(extent, copies, op) if extent.slice in source_ids else extent for extent in extents.decode(old)]
+        new = extents.encode(remapped)
         if new != old:
             extents.require_capacity(index, old, new)
             changes.append((inode, index, old, new))
@@ -51,14 +53,14 @@ def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
     share(txn, [Held(op.slice, op.size, False)] * (len(changes) - 1))
     for inode, index, old, new in changes:
         release(txn, ctx, inode.volume, extents.unheld(new, extents.slices(old)))
-        if more := extents.growth(index, old, new):  # only less: inline slices have gone
-            contents.credit(txn, ctx, load_for(txn, ctx, inode.ino), more)
+        if growth := extents.growth(index, old, new):  # can only be negative, when inline slices were replaced
+            contents.credit(txn, ctx, load_for(txn, ctx, inode.ino), growth)
         put_chunk(txn, inode, index, new)
     return Result(count=len(changes))
 
 
 def _chunks(txn: ReadTxn, ctx: Context, op: Repack) -> Iterator[tuple[Inode, int, bytes]]:
-    """The file, index and extents of each named chunk whose file exists, once. E2BIG beyond EXTENTS_MAX."""
+    """Yield (inode, index, encoded extents) once for each requested chunk whose file exists. E2BIG beyond EXTENTS_MAX."""
     count = 0
     for ino, index in dict.fromkeys(op.chunks):
         try:
@@ -74,13 +76,13 @@ def _chunks(txn: ReadTxn, ctx: Context, op: Repack) -> Iterator[tuple[Inode, int
         yield inode, index, value
 
 
-def _moved(one: Extent, copies: Sequence[CopiedRange], op: Repack) -> Extent:
-    """The extent in the new slice if one of the sorted `copies` has all its bytes; otherwise the extent itself."""
-    pos, length, number, off, _, _ = one
+def _remapped(extent: Extent, copies: Sequence[CopiedRange], op: Repack) -> Extent:
+    """Return the extent remapped to the new slice if one of the sorted `copies` contains it, and otherwise unchanged."""
+    pos, length, number, off, _, _ = extent
     after = bisect_right(copies, (number, off + 1))
     if not after:
-        return one
-    source, start, copied, to = copies[after - 1]
-    if source != number or off + length > start + copied:
-        return one
-    return Extent(pos, length, op.slice, to + off - start, op.size, False)
+        return extent
+    source, start, copy_length, new_start = copies[after - 1]
+    if source != number or off + length > start + copy_length:
+        return extent
+    return Extent(pos, length, op.slice, new_start + off - start, op.size, False)

@@ -1,10 +1,11 @@
-"""repair: change keys of a damaged state, all of them or none. Result: count = keys changed.
+"""repair: atomically change keys of a damaged state. Result: count (the keys changed).
 
 The changes were computed from the state at an earlier index (repair/plan.py). So each key must still have the value it had
-then. If one does not, the result is ESTALE, and the caller must check again. Two kinds of keys change all the time while their
-error stays the same:
- - A counter is raised to the requested value, never lowered.
- - The usage in accounts and ledgers is corrected by a difference, in addition to the changes since.
+then. Otherwise the result is ESTALE, and the caller must check the state again. Two kinds of keys are exempt, because they
+change constantly while their error stays the same:
+
+- A counter is raised to the requested value, never lowered.
+- The usage in accounts and ledgers is corrected by a delta, which preserves the changes made since the check.
 """
 
 from __future__ import annotations
@@ -24,87 +25,91 @@ from keelfs.core.model import Correction, KeyChange, Usage
 from keelfs.core.snapshots import catalog
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-CHANGES_MAX: Final = 2000  # some 20 ms of the leader's time
+CHANGES_MAX: Final = 2000  # about 20 ms of the leader's time
 DIGEST_BYTES: Final = 16
 _ACCOUNTS: Final = (keys.TREE, keys.OWNER)
 _KEY_MAX: Final = 511
 
 
 def digest(value: bytes | None) -> bytes:
-    """The value that a change expects to find: 16 bytes for an existing value, empty if there is no key."""
+    """Return the digest of the value that a change expects to find: 16 bytes, or empty if the key does not exist."""
     return b"" if value is None else hashlib.blake2b(value, digest_size=DIGEST_BYTES).digest()
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Repair) -> Result:
     ctx.accounting.settle()
-    for one in op.changes:
-        if not _is_raised(one) and digest(txn.get(one.key)) != one.expected:
-            raise FsError(errno.ESTALE, f"key {one.key!r} has changed since the state was looked at")
-    corrected = [(one.key, _corrected(txn, ctx, one)) for one in op.corrections]
-    for key, _, value in [_raised(txn, one) if _is_raised(one) else one for one in op.changes]:
+    for change in op.changes:
+        if not _sets_counter(change) and digest(txn.get(change.key)) != change.expected:
+            raise FsError(errno.ESTALE, f"key {change.key!r} has changed since the state was checked")
+    corrected_values = [(correction.key, _corrected(txn, ctx, correction)) for correction in op.corrections]
+    for key, _, value in [_without_lowering(txn, change) if _sets_counter(change) else change for change in op.changes]:
         if value is None:
             txn.delete(key)
         else:
             txn.put(key, value)
-    for key, value in corrected:
+    for key, value in corrected_values:
         txn.put(key, value)
-    for key, _ in list(txn.scan(keys.VOLUME)) if op.changes else ():  # a repair calls for a new earlier backup
-        with suppress(CorruptState):  # a later repair mends that record
-            catalog.note_untracked(txn, keys.short_at(key, 1), ctx.version)
-    return Result(count=len(op.changes) + len(corrected))
+    if op.changes:
+        # Record the change in every volume, so that a new earlier backup is taken after the repair.
+        for key, _ in list(txn.scan(keys.VOLUME)):
+            with suppress(CorruptState):  # a damaged record is left for a later repair
+                catalog.note_untracked(txn, keys.short_at(key, 1), ctx.version)
+    return Result(count=len(op.changes) + len(corrected_values))
 
 
 def require_sane(op: Repair) -> None:
     """Raise EINVAL for changes that would themselves damage the state. Checked before the operation enters the log."""
     if not 0 < len(op.changes) + len(op.corrections) <= CHANGES_MAX:
-        raise FsError(errno.EINVAL, f"a repair has 1 to {CHANGES_MAX} changes")
-    touched = [*[one.key for one in op.changes], *[one.key for one in op.corrections]]
-    if len(set(touched)) != len(touched):
-        raise FsError(errno.EINVAL, "a repair changes each key once")
-    for one in op.changes:
-        if not 0 < len(one.key) <= _KEY_MAX or not one.key[0] or len(one.expected) not in (0, DIGEST_BYTES):
-            raise FsError(errno.EINVAL, f"no key of the state, or no digest: {one.key[:20]!r}")
-        if one.value is not None:
+        raise FsError(errno.EINVAL, f"a repair must have 1 to {CHANGES_MAX} changes")
+    changed_keys = [change.key for change in op.changes] + [correction.key for correction in op.corrections]
+    if len(set(changed_keys)) != len(changed_keys):
+        raise FsError(errno.EINVAL, "a repair may change each key only once")
+    for change in op.changes:
+        if not 0 < len(change.key) <= _KEY_MAX or not change.key[0] or len(change.expected) not in (0, DIGEST_BYTES):
+            raise FsError(errno.EINVAL, f"invalid key or digest: {change.key[:20]!r}")
+        if change.value is not None:
             try:
-                require(one.key, one.value)
+                require(change.key, change.value)
             except CorruptState as error:
-                raise FsError(errno.EINVAL, f"key {one.key!r} cannot have that value: {error}") from error
-    if any(one.key[:1] not in (keys.LEDGER, *_ACCOUNTS) for one in op.corrections):
+                raise FsError(errno.EINVAL, f"key {change.key!r} cannot have that value: {error}") from error
+    if any(correction.key[:1] not in (keys.LEDGER, *_ACCOUNTS) for correction in op.corrections):
         raise FsError(errno.EINVAL, "only accounts are corrected by a difference")
 
 
-def _is_raised(one: KeyChange) -> bool:
-    return one.key in keys.FIRST_NUMBER and one.value is not None
+def _sets_counter(change: KeyChange) -> bool:
+    return change.key in keys.FIRST_NUMBER and change.value is not None
 
 
-def _raised(txn: ReadTxn, one: KeyChange) -> KeyChange:
-    """The change of a counter, which never lowers it. An unreadable counter is overwritten."""
-    held = txn.get(one.key)
-    assert one.value is not None
+def _without_lowering(txn: ReadTxn, change: KeyChange) -> KeyChange:
+    """Adjust the change of a counter so that it cannot lower the counter. An unreadable counter is overwritten."""
+    current = txn.get(change.key)
+    assert change.value is not None
     try:
-        return one if held is None or codec.decode_counter(held) < codec.decode_counter(one.value) else one._replace(value=held)
+        if current is None or codec.decode_counter(current) < codec.decode_counter(change.value):
+            return change
+        return change._replace(value=current)
     except CorruptState:
-        return one
+        return change
 
 
-def _corrected(txn: ReadTxn, ctx: Context, one: Correction) -> bytes:
+def _corrected(txn: ReadTxn, ctx: Context, correction: Correction) -> bytes:
     """The corrected value. ESTALE if the account no longer exists or its usage would become negative."""
-    value = txn.get(one.key)
+    value = txn.get(correction.key)
     if value is None:
-        raise FsError(errno.ESTALE, f"account {one.key!r} is gone since the state was looked at")
-    if one.key[:1] == keys.LEDGER:
+        raise FsError(errno.ESTALE, f"account {correction.key!r} was deleted after the state was checked")
+    if correction.key[:1] == keys.LEDGER:
         (used, inodes), settings = codec.decode_ledger(value)
-        used, inodes = used + one.bytes, inodes + one.files + one.dirs
-        _require_whole(one.key, used, inodes)
+        used, inodes = used + correction.bytes, inodes + correction.files + correction.dirs
+        _require_nonnegative(correction.key, used, inodes)
         return codec.encode_ledger(codec.Ledger(Usage(used, inodes), settings))
-    held = codec.decode_account(value)
-    used, files, dirs = held.bytes + one.bytes, held.files + one.files, held.dirs + one.dirs
-    _require_whole(one.key, used, files, dirs)
-    exceeds = usage.exceeds_soft(held.limits, used, files + dirs)
-    since = (held.since_ns or ctx.entry_ns) if exceeds else 0
-    return codec.encode_account(held._replace(bytes=used, files=files, dirs=dirs, since_ns=since))
+    account = codec.decode_account(value)
+    used, files, dirs = account.bytes + correction.bytes, account.files + correction.files, account.dirs + correction.dirs
+    _require_nonnegative(correction.key, used, files, dirs)
+    exceeds = usage.exceeds_soft(account.limits, used, files + dirs)
+    since = (account.since_ns or ctx.entry_ns) if exceeds else 0
+    return codec.encode_account(account._replace(bytes=used, files=files, dirs=dirs, since_ns=since))
 
 
-def _require_whole(key: bytes, *held: int) -> None:
-    if min(held) < 0:
-        raise FsError(errno.ESTALE, f"account {key!r} would hold less than nothing")
+def _require_nonnegative(key: bytes, *amounts: int) -> None:
+    if min(amounts) < 0:
+        raise FsError(errno.ESTALE, f"account {key!r} would have a negative usage")

@@ -1,12 +1,13 @@
-"""run: apply several changes of names, all or none. Result: `parts` has one for each step; inode: of the last step that has
-changed something.
+"""run: atomically apply several changes of names.
+
+Result: parts (the result of each step), inode (that of the last step that changed something).
 
 The steps have the same effect as single operations in one entry (tree/open_run.py). But the run takes all their inode numbers
-at once, and charges the accounts once for all new inodes with one template. E2BIG if the steps are too much work together: send
-fewer at a time.
+at once, and charges the accounts once for all new inodes that share a template. E2BIG if the steps are too much work together,
+so that the client must send fewer at a time.
 
-This module also has the rules of create_file, which needs a run's buffer: a create (exclusive), a commit of its data, a chown,
-a chmod and a utimens in one step.
+This module also has the rules of create_file, which needs a run's buffer. It combines an exclusive create, a commit of the
+data, a chown, a chmod and a utimens in one step.
 """
 
 from __future__ import annotations
@@ -37,17 +38,17 @@ from keelfs.core.tree.open_run import OpenDirectory, OpenRun
 from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import WriteBuffer
 
-_MAKING: Final = types_that(Does.MAKE_INODE)
+_CREATING_OPS: Final = types_that(Does.MAKE_INODE)
 _MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
 
 
 class _BufferedRun(OpenRun):
-    """A run whose writes and accounts reach the state only with `commit`, so that a refusal may come after them."""
+    """A run that buffers its writes and charges until `commit`, so that it can still be refused after making them."""
 
     txn: WriteBuffer
 
     def __init__(self, txn: WriteTxn, ctx: Context) -> None:
-        ctx.accounting.settle()  # the run reads and writes the accounts by itself
+        ctx.accounting.settle()  # the run has its own accounting, which must read up-to-date accounts
         buffer = WriteBuffer(txn)
         accounting = UsageAccounting(buffer, ctx.entry_ns)
         accounting.is_journaled = ctx.accounting.is_journaled
@@ -55,8 +56,8 @@ class _BufferedRun(OpenRun):
         self.slice_uses: list[SliceUse] = []
         self._uncharged: dict[Template, list[int]] = {}  # the bytes of each new inode
 
-    def take_number(self, wanted: int) -> int:
-        return wanted or super().take_number(0)  # `apply` has taken the allocated ones
+    def take_number(self, requested: int) -> int:
+        return requested or super().take_number(0)  # `apply` has already taken the preallocated numbers
 
     def charge(self, template: Template, inode: Inode) -> None:
         sizes = self._uncharged.get(template) or self._uncharged.setdefault(template, [])
@@ -67,17 +68,17 @@ class _BufferedRun(OpenRun):
             return
         accounting = self.ctx.accounting
         for template, sizes in self._uncharged.items():
-            like = template.inode
+            prototype = template.inode
             cost = Cost(sum(sizes), 0, len(sizes)) if template.is_dir else Cost(sum(sizes), len(sizes), 0)
             if template.has_limits:
-                accounting.require_new_inodes(like.volume, {(like.uid, like.gid): cost}, 0)
-                accounting.require_directories(((like.parent, cost),))
-            accounting.charge(like, cost)
-            accounting.add_to_directory(like.parent, cost)
+                accounting.require_new_inodes(prototype.volume, {(prototype.uid, prototype.gid): cost}, 0)
+                accounting.require_directories(((prototype.parent, cost),))
+            accounting.charge(prototype, cost)
+            accounting.add_to_directory(prototype.parent, cost)
         self._uncharged.clear()
 
     def require_small(self) -> None:
-        """E2BIG if the steps so far were more work than one run may be."""
+        """Raise E2BIG if the steps so far exceed the work limit of a run."""
         accounts = self.ctx.accounting.accounts
         if accounts.walked + 2 * self.work > RUN_WORK_MAX or len(accounts.trees) > ancestors.REACH:
             raise FsError(errno.E2BIG, "the run has too many directories, modes or owners; send fewer changes at a time")
@@ -100,71 +101,77 @@ def apply(txn: WriteTxn, ctx: Context, op: Run) -> Result:
         raise FsError(errno.EINVAL, "the run has no steps")
     run = _BufferedRun(txn, ctx)
     steps: tuple[Any, ...] = op.steps
-    if numbers := [step.ino for step in steps if type(step) in _MAKING and step.ino]:
+    if numbers := [step.ino for step in steps if type(step) in _CREATING_OPS and step.ino]:
         inode_creation.take_allocated(run.txn, ctx.session, numbers)
-    version, is_journaled, results = ctx.version, ctx.accounting.is_journaled, list[Result]()
-    rest: tuple[Any, ...] = run.ctx[2:]
+    version = ctx.version
+    is_journaled = ctx.accounting.is_journaled
+    results: list[Result] = []
+    other_fields: tuple[Any, ...] = run.ctx[2:]
     for step, at_ns in zip(steps, op.times_ns, strict=True):
         if is_journaled:
-            run.ctx = Context(version, journal_time(at_ns, ctx.wall_ns), *rest)
+            run.ctx = Context(version, journal_time(at_ns, ctx.wall_ns), *other_fields)
         results.append(_STEPS[type(step)](run, step))
-        if len(results) > 1:  # a single step is no more work than its operation
+        if len(results) > 1:  # one step alone costs no more than the same operation outside a run
             run.require_small()
     run.commit()
-    changed = (one.inode for one in reversed(results) if one.inode is not None and one.inode.version == version)
-    return Result(0, "", next(changed, results[-1].inode), parts=tuple(results))
+    changed_inodes = (
+        result.inode for result in reversed(results) if result.inode is not None and result.inode.version == version
+    )
+    return Result(0, "", next(changed_inodes, results[-1].inode), parts=tuple(results))
 
 
 def create_file(txn: WriteTxn, ctx: Context, op: CreateFile) -> Result:
-    """Create a finished file, in a run of its own. Result: inode, parent, first (the cookie)."""
+    """Create a file with its data and attributes, in a run of its own. Result: inode, parent, first (the cookie)."""
     return apply(txn, ctx, Run((op,), (ctx.now_ns,))).parts[0]
 
 
 def _create_file(run: _BufferedRun, op: CreateFile) -> Result:
-    place, ctx = run.enter(op.parent, op.cred), run.ctx
-    run.require_free(place, op.name, OPEN)
-    template = first = run.template(place, stat.S_IFREG | op.mode & 0o7777, op.umask)
+    parent = run.enter(op.parent, op.cred)
+    ctx = run.ctx
+    run.require_free(parent, op.name, OPEN)
+    template = initial = run.template(parent, stat.S_IFREG | op.mode & 0o7777, op.umask)
     if op.uid is not None or op.gid is not None or op.chmod is not None or op.kill_priv:
-        template = _finished(run, place, first, op)
-    fields = run.new_fields(place, template, op.ino)
+        template = _final_template(run, parent, initial, op)
+    fields = run.new_fields(parent, template, op.ino)
     fields[AT.atime_ns], fields[AT.mtime_ns] = op.atime_ns, op.mtime_ns
     if ctx.accounting.is_journaled and op.ctime_ns != ctx.now_ns:
         fields[AT.ctime_ns] = ctx.ctime_ns(journal_time(op.ctime_ns, ctx.wall_ns))
     if op.data is not None:
         fields[AT.size] = op.data.length
         uses, fields[AT.allocated] = commit_slices.write_whole(
-            run.txn, ctx, fields[AT.ino], first.inode.volume, op.data, op.spills
+            run.txn, ctx, fields[AT.ino], initial.inode.volume, op.data, op.spills
         )
         run.slice_uses += uses
-    if template is not first and template.inode[AT.uid : AT.gid + 1] != first.inode[AT.uid : AT.gid + 1]:
-        _require_quota_before_chown(run, first.inode, charged(fields[AT.allocated], first.inode.attribute_bytes))
-    return run.add(place, template, op.name, fields)
+    if template is not initial and template.inode[AT.uid : AT.gid + 1] != initial.inode[AT.uid : AT.gid + 1]:
+        _require_quota_before_chown(run, initial.inode, charged(fields[AT.allocated], initial.inode.attribute_bytes))
+    return run.add(parent, template, op.name, fields)
 
 
-def _finished(run: OpenRun, place: OpenDirectory, first: Template, op: CreateFile) -> Template:
-    """The template of a file after its write, its chown and its chmod. The rules of setattr decide them."""
+def _final_template(run: OpenRun, parent: OpenDirectory, initial: Template, op: CreateFile) -> Template:
+    """Return the template of a file after its write, chown and chmod, which follow the rules of setattr."""
     kills_priv = op.kill_priv and op.data is not None
-    key = (first, op.uid, op.gid, op.chmod, kills_priv)
-    if (template := place.templates.get(key)) is not None:
+    key = (initial, op.uid, op.gid, op.chmod, kills_priv)
+    if (template := parent.templates.get(key)) is not None:
         return template
-    inode, access = first.inode, first.access_acl
+    inode, access = initial.inode, initial.access_acl
     if kills_priv:
         inode = inode._replace(mode=without_suid(inode.mode))
-    if owners := (op.uid is not None) * _UID | (op.gid is not None) * _GID:
-        chown = SetAttr(inode.ino, owners, 0, op.uid or 0, op.gid or 0, 0, 0, 0, 0, op.cred)
+    if chown_mask := (op.uid is not None) * _UID | (op.gid is not None) * _GID:
+        chown = SetAttr(inode.ino, chown_mask, 0, op.uid or 0, op.gid or 0, 0, 0, 0, 0, op.cred)
         inode = setattr.preview(run.txn, run.ctx, inode, chown)
     if op.chmod is not None:
         inode = setattr.preview(run.txn, run.ctx, inode, SetAttr(inode.ino, _MODE, op.chmod, 0, 0, 0, 0, 0, 0, op.cred))
         access = access and acl.encode(acl.with_mode(acl.decode(access), inode.mode))
-    run.keep_template(place, key, template := Template(inode, access_acl=access))
+    template = Template(inode, access_acl=access)
+    run.keep_template(parent, key, template)
     return template
 
 
-def _require_quota_before_chown(run: OpenRun, created: Inode, size: int) -> None:
-    """Check the quotas of a file's first owner and group, for whom it counts until its chown."""
-    if run.ctx.accounting.removals.limited_owners(created):
+def _require_quota_before_chown(run: OpenRun, inode: Inode, size: int) -> None:
+    """Check the quotas of a file's initial owner and group, which are charged for it until the chown."""
+    if run.ctx.accounting.removals.limited_owners(inode):
         run.settle()
-        run.ctx.accounting.require_new_inodes(created.volume, {(created.uid, created.gid): Cost(size, 1)}, 0)
+        run.ctx.accounting.require_new_inodes(inode.volume, {(inode.uid, inode.gid): Cost(size, 1)}, 0)
 
 
 _STEPS: Final[dict[type, Callable[[Any, Any], Result]]] = {

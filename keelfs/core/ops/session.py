@@ -1,7 +1,7 @@
 """open_session and close_session: register a client, and delete it with its results, allocations and locks.
 
 A session that expires becomes dormant instead: it loses its locks, and nothing that it sends is applied. It keeps its results,
-and its inode and slice numbers, so `keelfs gc` spares its objects. If its client comes back, it wakes the session and sends its
+and its inode and slice numbers, so `keelfs gc` keeps its objects. If its client comes back, it wakes the session and sends its
 unanswered changes again, which still take effect exactly once.
 
 A session's root may be in a snapshot.
@@ -31,18 +31,18 @@ def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
     destroyed or being loaded, and for a root outside the volume. ENOTDIR for a root that is not a directory."""
     client = op.client.encode("utf-8", "replace").decode()
     if len(op.secret) > TEXT_MAX or len(client) > TEXT_MAX:
-        raise FsError(errno.EINVAL, f"secret and client have at most {TEXT_MAX} characters")
+        raise FsError(errno.EINVAL, f"secret and client can have at most {TEXT_MAX} characters")
     load_volume(txn, op.volume)
     if op.wakes:
         return _wake(txn, op.wakes)
-    shown = WithSnapshots(txn)
-    root = load(shown, op.root)
+    with_snapshots = WithSnapshots(txn)
+    root = load(with_snapshots, op.root)
     if root.volume != op.volume:
-        raise FsError(errno.ENOENT, f"inode {op.root} is not of volume {op.volume}")
+        raise FsError(errno.ENOENT, f"inode {op.root} is not in volume {op.volume}")
     if not root.is_dir or not root.nlink:
         raise FsError(errno.ENOTDIR, f"inode {op.root} is not a directory")
     number = numbers.next_free(txn, keys.NEXT_SESSION)
-    if (view := shown.view_of(root.ino)) is not None and not view.snapshot.was_mounted:
+    if (view := with_snapshots.view_of(root.ino)) is not None and not view.snapshot.was_mounted:
         catalog.store(txn, view.snapshot._replace(was_mounted=True))
     session = SessionRecord(number, op.volume, root.ino, op.secret, client, ctx.version, 0, op.identity, stateless=op.stateless)
     txn.put(keys.NEXT_SESSION, codec.encode_counter(number + 1))
@@ -62,18 +62,21 @@ def _wake(txn: WriteTxn, number: int) -> Result:
 
 
 def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
-    """Close a session, so that nothing it sends later is applied. Result: count (0 or 1), granted: the waiting requests that
-    got its locks. Closing a session that is not open is no error: an expiry and a detach can cross.
+    """Close a session, so that nothing it sends later is applied.
 
-    A session with very many locks or results is CLOSING afterwards, and the leader repeats the operation, always with
-    `keep`. If the first step had no `keep`, the later steps delete the session all the same."""
+    Result: count (0 or 1), granted (the waiting requests that its locks had blocked). Closing a session that is not open is not
+    an error, because an expiry can race with a detach.
+
+    A session with too many locks or results for one step is left in the state CLOSING, and the leader repeats the operation,
+    always with `keep`. If the first step did not have `keep`, the later steps still delete the session.
+    """
     if txn.get(keys.session(op.session)) is None:
         return Result()
     return Result(count=1, granted=close(txn, op.session, keep=op.keep)[0])
 
 
 def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
-    """Close the session if the locks are damaged: they stay, and a repair removes them (I25)."""
+    """Close a session whose locks are damaged. The locks are left for a repair to remove (I25)."""
     claims.drop_session(txn, op.session)
     forget(txn, op.session)
     return Result(count=1)

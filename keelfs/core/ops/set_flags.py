@@ -23,14 +23,16 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
     if op.flags & ~KNOWN:
         raise FsError(errno.EOPNOTSUPP, f"inode flags {op.flags & ~KNOWN:#x} are not known")
     if not (inode.is_reg or inode.is_dir):
-        raise FsError(errno.EOPNOTSUPP, "flags are for regular files and directories")
+        raise FsError(errno.EOPNOTSUPP, "only regular files and directories have flags")
     if inode.flags & TRASH:
         require_unprotected(inode)
     require_no_junction(inode)
     require_owner(inode, op.cred)
     if (op.flags ^ inode.flags) & PRIVILEGED:
-        require_root(op.cred, "making a file immutable or append-only, or ending that")
-    if catalog.marks(inode) & ~op.flags & NODUMP:  # no earlier backup contains the inode, so none notes this change
+        require_root(op.cred, "changing the immutable or append-only flag")
+    # Earlier backups exclude an inode with NODUMP, so clearing the flag would otherwise not count as a change since the last
+    # one.
+    if catalog.marks(inode) & ~op.flags & NODUMP:
         catalog.note_untracked(txn, inode.volume, ctx.version)
     inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.ctime_ns(), version=ctx.version)
     directory.store(txn, inode)

@@ -1,10 +1,11 @@
-"""set_junction: make a directory a junction, or end that (inode/junctions.py). Result: inode, parent.
+"""set_junction: attach a volume at a directory, or detach it (inode/junctions.py). Result: inode, parent.
 
 Attaching creates the directory if it is missing, and changes nothing if the junction exists. It is refused with ENOTDIR,
 ENOTEMPTY, EBUSY for a junction to another volume, ELOOP for the volume itself, and EEXIST for a second junction to a volume.
-Detaching leaves an empty directory; EINVAL if it is no junction.
+Detaching leaves an empty directory, and is refused with EINVAL if the directory is not a junction.
 
-Both give the directory a new generation (`data_version`). So a kernel takes it for another inode, and drops the names below it.
+Both give the directory a new generation (`data_version`). So the kernel treats it as a different inode, and drops the cached
+names below it.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ def _attach(txn: WriteTxn, ctx: Context, op: SetJunction, parent: Inode) -> Resu
     entry = directory.find(txn, op.parent, op.name)
     inode = None if entry is None else load_known(txn, entry.ino)
     if inode is not None and inode.flags & JUNCTION:
-        if (there := junctions.target(txn, inode.ino)) != op.target:
-            raise FsError(errno.EBUSY, f"volume {there!r} is attached there; detach it first")
+        if (current_target := junctions.target(txn, inode.ino)) != op.target:
+            raise FsError(errno.EBUSY, f"volume {current_target!r} is attached there; detach it first")
         return Result(0, "", inode, parent)
     if load_volume(txn, parent.volume).name == op.target:
         raise FsError(errno.ELOOP, "a volume cannot be attached to itself")
     junctions.require_unlisted(txn, parent.volume, op.target)
     if inode is None:
-        made = create.mkdir(txn, ctx, MkDir(parent=op.parent, name=op.name, mode=0o755, umask=0, cred=ROOT))
-        assert made.inode is not None
-        assert made.parent is not None
-        inode, parent = made.inode, made.parent
+        creation = create.mkdir(txn, ctx, MkDir(parent=op.parent, name=op.name, mode=0o755, umask=0, cred=ROOT))
+        assert creation.inode is not None
+        assert creation.parent is not None
+        inode, parent = creation.inode, creation.parent
     elif not inode.is_dir:
         raise FsError(errno.ENOTDIR, "a volume can be attached only at a directory")
     elif not directory.is_empty(txn, inode.ino):
@@ -53,7 +54,7 @@ def _attach(txn: WriteTxn, ctx: Context, op: SetJunction, parent: Inode) -> Resu
         directory.require_open(txn, ctx.accounting.above, inode, restoring=False)
     junctions.enlist(txn, inode.volume, inode.ino, op.target)
     marked = xattrs.changed(inode, junctions.TARGET, None, op.target.encode())
-    return _stored(txn, ctx, inode, marked._replace(flags=inode.flags | junctions.FLAGS), parent)
+    return _store_change(txn, ctx, inode, marked._replace(flags=inode.flags | junctions.FLAGS), parent)
 
 
 def _detach(txn: WriteTxn, ctx: Context, op: SetJunction, parent: Inode) -> Result:
@@ -62,10 +63,10 @@ def _detach(txn: WriteTxn, ctx: Context, op: SetJunction, parent: Inode) -> Resu
         raise FsError(errno.EINVAL, "it is not a junction; `keelfs volume junctions` lists them")
     plain = xattrs.changed(inode, junctions.TARGET, junctions.target(txn, inode.ino).encode(), None)
     junctions.unlist(txn, inode)
-    return _stored(txn, ctx, inode, plain._replace(flags=inode.flags & ~junctions.FLAGS), parent)
+    return _store_change(txn, ctx, inode, plain._replace(flags=inode.flags & ~junctions.FLAGS), parent)
 
 
-def _stored(txn: WriteTxn, ctx: Context, before: Inode, after: Inode, parent: Inode) -> Result:
+def _store_change(txn: WriteTxn, ctx: Context, before: Inode, after: Inode, parent: Inode) -> Result:
     after = after._replace(ctime_ns=ctx.now_ns, version=ctx.version, data_version=ctx.version)
     ctx.accounting.change_inode(before, after)
     directory.store(txn, after)

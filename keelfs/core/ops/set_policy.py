@@ -1,6 +1,6 @@
 """set_policy: set, replace or remove the policy of a directory (lifecycle/rules.py). Result: inode.
 
-No quota refuses a policy, because a full directory needs one most.
+Quotas are not checked, because a full directory is where a policy is needed most.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 
 def apply(txn: WriteTxn, ctx: Context, op: SetPolicy) -> Result:
-    before, key = directory.enter(txn, ctx, op.ino, ROOT), keys.xattr(op.ino, xattrs.POLICY)
+    before = directory.enter(txn, ctx, op.ino, ROOT)
+    key = keys.xattr(op.ino, xattrs.POLICY)
     load_volume(txn, before.volume)
     require_no_junction(before)
     if not before.nlink or directory.is_removed(txn, before.volume, ctx.accounting.above(op.ino)):
         raise FsError(errno.ENOENT, f"directory {op.ino} was removed")
     ctx.accounting.settle()
-    text = checked(txn, before.volume, op.policy).text.encode() if op.policy else None
+    text = parse_for_volume(txn, before.volume, op.policy).text.encode() if op.policy else None
     after = xattrs.changed(before, xattrs.POLICY, txn.get(key), text)._replace(ctime_ns=ctx.now_ns, version=ctx.version)
     if text is None:
         txn.delete(key)
@@ -40,15 +41,15 @@ def apply(txn: WriteTxn, ctx: Context, op: SetPolicy) -> Result:
     return Result(inode=after)
 
 
-def checked(txn: ReadTxn, volume: int, text: str) -> rules.DirectoryPolicy:
-    """Parse a new policy for a volume. Raises FsError (EINVAL)."""
+def parse_for_volume(txn: ReadTxn, volume: int, text: str) -> rules.DirectoryPolicy:
+    """Parse a policy, and check that the volume has the trash and storage classes that it needs. Raises FsError (EINVAL)."""
     policy = rules.parse(text)
     if any(rule.removes for rule in policy.rules) and not usage.ledger(txn, volume).settings.trash_days:
-        why = "a policy removes files only into the trash, which is off; run `keelfs volume set --trash-days 1` first"
-        raise FsError(errno.EINVAL, why)
+        reason = "a policy removes files only into the trash, which is off; run `keelfs volume set --trash-days 1` first"
+        raise FsError(errno.EINVAL, reason)
     classes = StoreClasses.of(load_volume(txn, volume).settings_json)
-    named = [(rule.storage_class, False) for rule in policy.rules] + [(policy.write_class, True)]
-    for name, for_new_data in named:
-        if name and (why := classes.objection(name, for_new_data=for_new_data)):
-            raise FsError(errno.EINVAL, why)
+    used_classes = [(rule.storage_class, False) for rule in policy.rules] + [(policy.write_class, True)]
+    for name, for_new_data in used_classes:
+        if name and (reason := classes.objection(name, for_new_data=for_new_data)):
+            raise FsError(errno.EINVAL, reason)
     return policy

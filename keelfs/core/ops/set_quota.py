@@ -1,7 +1,7 @@
 """set_quota: set the limits of a directory, user or group. Result: inode (of a directory).
 
-Limits may be below the present usage; then nothing can grow until enough is freed. The limits of new users (or groups) apply
-only to those that are added later.
+Limits may be below the current usage; then nothing can grow until enough is freed. Default limits apply only to users or groups
+whose accounts are created later.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetQuota) -> Result:
 def require_sound(limits: Limits) -> None:
     """Raise EINVAL for invalid limits."""
     if min(limits) < 0 or max(limits) > LIMIT_MAX or limits.grace_s > GRACE_MAX_S:
-        raise FsError(errno.EINVAL, f"a limit is from 0 to {LIMIT_MAX}, a time of grace to {GRACE_MAX_S} seconds")
+        raise FsError(errno.EINVAL, f"a limit must be from 0 to {LIMIT_MAX}, and a grace period at most {GRACE_MAX_S} s")
     for soft, hard in ((limits.soft_bytes, limits.bytes), (limits.soft_inodes, limits.inodes)):
         if hard and soft > hard:
-            raise FsError(errno.EINVAL, f"the soft limit of {soft} is above the hard one of {hard}")
+            raise FsError(errno.EINVAL, f"the soft limit of {soft} is above the hard limit of {hard}")

@@ -1,13 +1,15 @@
 """set_volume: change settings of a volume. Result: inode (the root).
 
-`settings_json` holds the settings to change, which must be in CHANGEABLE or NOTED; the others determine the data layout. With
-`acl` false, existing ACLs are kept but not enforced; when it is switched on again, they apply as before. A capacity may be
-below the present usage; then nothing can grow until enough is freed. `trash_days` creates the trash, or lets it expire
-(trash.py). `compression` and `encryption` have rules of their own (data/encoding.py), and so has `sources` (data/sources.py).
-`slices_from` is not stored: it raises the counter of slice numbers when the volume adopts a store (cluster/forks.py).
+`settings_json` holds the settings to change, which must be in CHANGEABLE or NOTED. The other settings are fixed, because they
+determine the data layout.
 
-A `far_store` begins a move to another store, and sets `store_since` to the next slice number: only lower slices can have
-objects in the old store. Before its last copy, the move sets `slices_min` to that number (keelfs/admin/stores/moving.py).
+- With `acl` false, existing ACLs are kept but not enforced. When it is switched on again, they apply as before.
+- A capacity may be below the current usage; then nothing can grow until enough is freed.
+- `trash_days` creates the trash, or lets it expire (trash.py).
+- `compression` and `encryption` have their own rules (data/encoding.py), and so does `sources` (data/sources.py).
+- `slices_from` is not stored. It raises the counter of slice numbers when the volume adopts a store (cluster/forks.py).
+- `far_store` begins a move to another store, and sets `store_since` to the next slice number: only lower slices can have
+  objects in the old store. Before its last copy, the move sets `slices_min` to that number (keelfs/admin/stores/moving.py).
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ CHANGEABLE: Final = frozenset(
     {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "data_access", "durability", "trash_days"}
     | {"prices", "user_snapshots"}
 )
-#: What commands record in the volume's settings: where its data is (keelfs/admin/stores/moving.py, lifecycle/new_data.py).
+#: Settings in which commands record where the volume's data is (keelfs/admin/stores/moving.py, lifecycle/new_data.py).
 NOTED: Final = frozenset({"store", "far_store", "slices_min", "store_lost", "write_classes"})
 
 
@@ -40,11 +42,11 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
     changes = parse_object(op.settings_json)
     floor = changes.pop("slices_from", 0)
     if type(floor) is not int or type(changes.get("store_lost", "")) is not str:
-        raise FsError(errno.EINVAL, "slices_from must be a number, and store_lost a text")
+        raise FsError(errno.EINVAL, "slices_from must be a number, and store_lost a string")
     changeable = CHANGEABLE | encoding.SETTINGS | {sources.SETTING}
     fixed = sorted(changes.keys() - changeable - NOTED)
     if fixed:
-        raise FsError(errno.EINVAL, f"{fixed[0][:40]} cannot be changed; what can is {', '.join(sorted(changeable))}")
+        raise FsError(errno.EINVAL, f"{fixed[0][:40]} cannot be changed; these settings can: {', '.join(sorted(changeable))}")
     old = parse_object(volume.settings_json)
     if changes.get("store_lost") == "":
         del changes["store_lost"]

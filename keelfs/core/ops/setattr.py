@@ -6,9 +6,9 @@ requested size yet, and the caller repeats the operation.
 Side effects as in Linux: a chown of anything but a directory clears setuid, setgid and file capabilities, and so does a
 truncation by a user other than root. A chmod by a user outside the file's group clears setgid. Setting the mode of a symbolic
 link is EOPNOTSUPP. A chmod also changes the access ACL, even if ACLs are off for the volume. A checked truncation needs
-write permission; for one through an open descriptor, the client is trusted.
+write permission; for ftruncate(2), the client is trusted.
 
-Nothing of an immutable inode can be changed, and of an append-only one only the times, to now (EPERM).
+An immutable inode cannot be changed, and an append-only inode only allows setting the times to now (EPERM).
 """
 
 from __future__ import annotations
@@ -84,31 +84,34 @@ def apply(txn: WriteTxn, ctx: Context, op: SetAttr) -> Result:
         raise FsError(errno.EOPNOTSUPP, "a symbolic link has no mode of its own")
     cut, unfinished = None, False
     if valid & _SIZE:
-        size, cut, unfinished = _step(txn, inode, op.size)
+        size, cut, unfinished = _truncation_step(txn, inode, op.size)
         if unfinished:
             op = replace(op, size=size)
-    bare = xattrs.without_capability(txn, inode) if _loses_privilege(inode, valid) else inode
-    changed = _changed(ctx, bare, op, valid, cut)
+    stripped = xattrs.without_capability(txn, inode) if _loses_privilege(inode, valid) else inode
+    updated = _with_attributes(ctx, stripped, op, valid, cut)
     if valid & _OWNERSHIP:
-        ctx.accounting.require_change(inode, changed)
+        ctx.accounting.require_change(inode, updated)
     # The first write. All checks come before it, because an operation that fails must change nothing.
-    if bare is not inode:
+    if stripped is not inode:
         txn.delete(keys.xattr(inode.ino, xattrs.CAPABILITY))
     if cut is not None and cut.chunks:
         _write_cut(txn, ctx, inode, cut)
-    if cut is not None or valid & _OWNERSHIP or bare is not inode:
-        ctx.accounting.change_inode(inode, changed)
+    if cut is not None or valid & _OWNERSHIP or stripped is not inode:
+        ctx.accounting.change_inode(inode, updated)
     if valid & _MODE and inode.acl:
-        changed = changed._replace(acl=acl_store.change_mode(txn, inode.acl, changed.mode))
-    directory.store(txn, changed)
-    return Result(0, "", changed, count=int(unfinished))
+        updated = updated._replace(acl=acl_store.change_mode(txn, inode.acl, updated.mode))
+    directory.store(txn, updated)
+    return Result(0, "", updated, count=int(unfinished))
 
 
 def preview(txn: ReadTxn, ctx: Context, inode: Inode, op: SetAttr) -> Inode:
-    """A new file after a chown or chmod. This checks the caller's rights. Flags, quotas and the ACL are left to the caller."""
+    """Return a new file's inode as it would be after a chown or chmod, without storing it.
+
+    This checks the permissions of `op.cred`. The caller must handle flags, quotas and the ACL.
+    """
     if not op.cred.skip_checks:
         _require_owner_rights(txn, inode, op, op.valid)
-    return _changed(ctx, inode, op, op.valid, None)
+    return _with_attributes(ctx, inode, op, op.valid, None)
 
 
 def _require_flags(inode: Inode, valid: int) -> None:
@@ -132,21 +135,21 @@ def _require_size(txn: ReadTxn, inode: Inode, op: SetAttr, valid: int) -> None:
 
 
 def _require_owner_rights(txn: ReadTxn, inode: Inode, op: SetAttr, valid: int) -> None:
-    """Check permission for chown, chmod and times, in the order of setattr_prepare."""
+    """Check permission for chown, chmod and times, in the order of Linux's setattr_prepare()."""
     cred = op.cred
     if cred.uid == 0:
         return
-    owner = is_owner(inode, cred)
-    if valid & _UID and not (owner and op.uid == inode.uid):
+    caller_is_owner = is_owner(inode, cred)
+    if valid & _UID and not (caller_is_owner and op.uid == inode.uid):
         raise FsError(errno.EPERM, f"uid {cred.uid} may not give inode {inode.ino} to uid {op.uid}")
-    if valid & _GID and not (owner and (op.gid == inode.gid or in_group(cred, op.gid))):
+    if valid & _GID and not (caller_is_owner and (op.gid == inode.gid or in_group(cred, op.gid))):
         raise FsError(errno.EPERM, f"uid {cred.uid} may not give inode {inode.ino} to gid {op.gid}")
     if valid & _MODE:
         require_owner(inode, cred)
     times = valid & _TIMES
     if times & _BOTH_NOW == _BOTH_NOW:  # the kernel sets ATIME and MTIME as well
-        if not owner and not allowed(txn, inode, WRITE, cred):
-            raise FsError(errno.EACCES, f"inode {inode.ino} is neither uid {cred.uid}'s nor writable")
+        if not caller_is_owner and not allowed(txn, inode, WRITE, cred):
+            raise FsError(errno.EACCES, f"inode {inode.ino} is neither owned nor writable by uid {cred.uid}")
     elif times:
         require_owner(inode, cred)
 
@@ -174,7 +177,7 @@ def _mode_after(inode: Inode, op: SetAttr, valid: int) -> int:
     return mode
 
 
-def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | None) -> Inode:
+def _with_attributes(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | None) -> Inode:
     now, ctime_ns = ctx.now_ns, ctx.ctime_ns()
     fields: list[int] = [*inode]
     fields[AT.mode] = _mode_after(inode, op, valid)
@@ -196,14 +199,14 @@ def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | Non
     return inode_from(fields)
 
 
-def _step(txn: ReadTxn, inode: Inode, wanted: int) -> tuple[int, Cut, bool]:
+def _truncation_step(txn: ReadTxn, inode: Inode, target_size: int) -> tuple[int, Cut, bool]:
     """Plan one step of a truncation. Returns the size after it, what it cuts, and whether another must follow."""
-    if wanted > inode.size or not inode.allocated:
-        return wanted, Cut([], [], 0), False
+    if target_size > inode.size or not inode.allocated:
+        return target_size, Cut([], [], 0), False
     if beyond := many_beyond_end(txn, inode):
         return inode.size, _cut(beyond, 0, 0), True
-    size = shrink_to(txn, inode, wanted)
-    return size, _cut_to(txn, inode, size), size > wanted
+    size = shrink_to(txn, inode, target_size)
+    return size, _cut_to(txn, inode, size), size > target_size
 
 
 def _cut_to(txn: ReadTxn, inode: Inode, size: int) -> Cut:
@@ -217,28 +220,28 @@ def _cut_to(txn: ReadTxn, inode: Inode, size: int) -> Cut:
     return Cut(cut.chunks + beyond.chunks, cut.freed + beyond.freed, cut.allocated + beyond.allocated)
 
 
-def _cut(found: Iterable[ChunkRun], first: int, keep: int) -> Cut:
-    """Cut these chunks, keeping `keep` bytes of the first one."""
+def _cut(runs: Iterable[ChunkRun], first: int, keep: int) -> Cut:
+    """Plan the removal of these chunks, except for the first `keep` bytes of the chunk with the index `first`."""
     chunks: list[ChunkRun] = []
     freed: list[Held] = []
     allocated = 0
-    for one in found:
-        whole = one
-        if keep and one.first == first:
-            after = extents.truncate(one.value, keep)
-            if after.value != one.value:
+    for run in runs:
+        dropped = run
+        if keep and run.first == first:
+            after = extents.truncate(run.value, keep)
+            if after.value != run.value:
                 chunks.append(ChunkRun(first, first, after.value))
                 freed += after.freed
-                allocated += extents.growth(first, one.value, after.value)
-            whole = one._replace(first=first + 1)
-        if whole.first <= whole.last:
-            chunks.append(whole._replace(value=extents.EMPTY))
-            freed += extents.slices(one.value)
-            allocated -= extents.allocated(whole.last, one.value) * (whole.last - whole.first + 1)
+                allocated += extents.growth(first, run.value, after.value)
+            dropped = run._replace(first=first + 1)
+        if dropped.first <= dropped.last:
+            chunks.append(dropped._replace(value=extents.EMPTY))
+            freed += extents.slices(run.value)
+            allocated -= extents.allocated(dropped.last, run.value) * (dropped.last - dropped.first + 1)
     return Cut(chunks, freed, allocated)
 
 
 def _write_cut(txn: WriteTxn, ctx: Context, inode: Inode, cut: Cut) -> None:
-    for one in cut.chunks:
-        put_run(txn, inode, one)
+    for run in cut.chunks:
+        put_run(txn, inode, run)
     release(txn, ctx, inode.volume, cut.freed)

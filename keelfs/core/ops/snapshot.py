@@ -1,9 +1,10 @@
-"""Changes snapshots and schedules. Result: first = the snapshot's number, inode = its directory, if that exists.
+"""Operations on snapshots and schedules. Result: first (the snapshot's number), inode (its directory, if that exists).
 
-Creating writes a few records, whatever the size of the tree. The snapshot shows the state at the end of this entry. Deleting
-makes it invisible at once; Sweep then frees what only it has kept. A snapshot outlives its directory.
+Creating a snapshot writes a few records, whatever the size of the tree. The snapshot shows the state at the end of this entry.
+Deleting it makes it invisible at once, and Sweep then frees the data that nothing else refers to. A snapshot outlives its
+directory.
 
-The caller must be root or own the directory. Only the service has snapshots of other scopes than USER.
+The caller must be root or own the directory. Scopes other than USER are reserved for the service.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 DIRECTORY_MAX: Final = 1024
-#: The other slots are for the service, and for deleted snapshots.
+#: The most user snapshots in a volume. The remaining slots are for the service's snapshots and for deleted ones.
 VOLUME_MAX: Final = 30_000
 HOLDS_MAX: Final = 16
 _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
@@ -43,7 +44,8 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     inode = load_for(txn, ctx, op.ino)
     if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period not in ("", schedule.UNDO))):
         raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")
-    scope, root = Scope(op.scope), load_volume(txn, inode.volume).root
+    scope = Scope(op.scope)
+    root = load_volume(txn, inode.volume).root
     if not inode.is_dir:
         raise FsError(errno.ENOTDIR, f"inode {inode.ino} is not a directory")
     _require_owner(inode, op.cred)
@@ -60,9 +62,9 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
     payers = _payers(txn, ctx, inode, root) if scope is Scope.USER else ()
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
-    path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
+    path = op.path if resolve_path(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns
-    one = Snapshot(
+    snapshot = Snapshot(
         number,
         inode.volume,
         inode.ino,
@@ -74,38 +76,42 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         creator=creator,
         uid=op.cred.uid if scope is Scope.USER else 0,
     )
-    arrivals = namespace.entries_of(txn, one, inode)
-    above = ctx.accounting.above(inode.ino)[1:][-1 - DEPTH_MAX :] if scope is Scope.USER else []
-    catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers)), above=tuple(above)))
+    arrivals = namespace.entries_of(txn, snapshot, inode)
+    ancestors = ctx.accounting.above(inode.ino)[1:][-1 - DEPTH_MAX :] if scope is Scope.USER else []
+    catalog.add(txn, snapshot._replace(payers=tuple(map(keys.number_at, payers)), above=tuple(ancestors)))
     return Result(inode=inode, first=number, arrivals=arrivals)
 
 
 def delete(txn: WriteTxn, ctx: Context, op: DeleteSnapshot) -> Result:
     """Delete a snapshot. ENOENT, EPERM; EBUSY while it has a hold, or an open session has its root in it."""
-    one, inode = _find(txn, ctx, op)
-    if one.holds:
-        raise FsError(errno.EBUSY, f"the snapshot has the holds {', '.join(one.holds)}; release them first")
-    if session := mounted_by(txn, one):
+    snapshot, inode = _find(txn, ctx, op)
+    if snapshot.holds:
+        raise FsError(errno.EBUSY, f"the snapshot has the holds {', '.join(snapshot.holds)}; release them first")
+    if session := mounted_by(txn, snapshot):
         raise FsError(errno.EBUSY, f"the snapshot is mounted by session {session}; unmount it first")
-    catalog.delete(txn, one, ctx.version)
-    return Result(inode=inode, first=one.number, arrivals=namespace.entries_of(txn, one, inode))
+    catalog.delete(txn, snapshot, ctx.version)
+    return Result(inode=inode, first=snapshot.number, arrivals=namespace.entries_of(txn, snapshot, inode))
 
 
 def hold(txn: WriteTxn, ctx: Context, op: HoldSnapshot) -> Result:
-    """Add or release a hold. Doing it twice changes nothing. ENOENT, EPERM, EINVAL; E2BIG beyond HOLDS_MAX."""
-    one, inode = _find(txn, ctx, op)
+    """Add or release a hold. This is idempotent. ENOENT, EPERM, EINVAL; E2BIG beyond HOLDS_MAX."""
+    snapshot, inode = _find(txn, ctx, op)
     if not _HOLD.fullmatch(op.hold):
-        raise FsError(errno.EINVAL, "the name of a hold has 1 to 128 letters, digits and any of _ . : / @ -")
-    holds = {*one.holds} - {op.hold} if op.release else {*one.holds, op.hold}
+        raise FsError(errno.EINVAL, "the name of a hold must have 1 to 128 letters, digits and any of _ . : / @ -")
+    holds = {*snapshot.holds} - {op.hold} if op.release else {*snapshot.holds, op.hold}
     if len(holds) > HOLDS_MAX:
         raise FsError(errno.E2BIG, f"a snapshot has at most {HOLDS_MAX} holds")
-    catalog.store(txn, one._replace(holds=tuple(sorted(holds))))
-    return Result(inode=inode, first=one.number)
+    catalog.store(txn, snapshot._replace(holds=tuple(sorted(holds))))
+    return Result(inode=inode, first=snapshot.number)
 
 
 def set_schedule(txn: WriteTxn, ctx: Context, op: ScheduleSnapshots) -> Result:
-    """Set a directory's schedule, and keep its snapshots. ENOENT, ENOTDIR, EPERM, EEXIST; EINVAL beyond schedule.KEPT_MAX."""
-    keep, inode = schedule.Schedule(op.hourly, op.daily, op.weekly), None
+    """Set or remove a directory's schedule. Existing snapshots are kept.
+
+    Raises ENOENT, ENOTDIR, EPERM or EEXIST, and EINVAL if the schedule keeps more than schedule.KEPT_MAX snapshots.
+    """
+    keep = schedule.Schedule(op.hourly, op.daily, op.weekly)
+    inode = None
     if ctx.session or any(keep):  # the service removes the schedule of a directory that is gone
         inode = load_for(txn, ctx, op.ino)
         if not inode.is_dir:
@@ -123,28 +129,30 @@ def set_schedule(txn: WriteTxn, ctx: Context, op: ScheduleSnapshots) -> Result:
 
 
 def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tuple[Snapshot, Inode | None]:
-    """The snapshot, if the caller may change it, and its live directory."""
-    one = catalog.by_number(txn, ctx.volume or op.volume, op.number)
-    if one is None or (ctx.session and one.scope is Scope.TASK):
+    """Return the snapshot and its live directory, if that still exists. Raises FsError unless the caller may change it."""
+    snapshot = catalog.by_number(txn, ctx.volume or op.volume, op.number)
+    if snapshot is None or (ctx.session and snapshot.scope is Scope.TASK):
         raise FsError(errno.ENOENT, "there is no such snapshot")
-    if ctx.session and one.scope is Scope.BACKUP:
-        raise FsError(errno.EPERM, "the snapshot belongs to a backup, and ends with it; see `keelfs backup delete`")
-    value = txn.get(keys.inode(one.directory))
-    inode = None if value is None else codec.decode_inode(one.directory, value)
+    if ctx.session and snapshot.scope is Scope.BACKUP:
+        raise FsError(errno.EPERM, "the snapshot belongs to a backup, and is deleted with it; see `keelfs backup delete`")
+    value = txn.get(keys.inode(snapshot.directory))
+    inode = None if value is None else codec.decode_inode(snapshot.directory, value)
     if not op.cred.skip_checks and op.cred.uid:  # the entry that created the snapshot may have deleted its directory too
-        _require_owner(inode or load_for(SnapshotView(txn, one), ctx, one.directory), op.cred)
-    return one, inode
+        _require_owner(inode or load_for(SnapshotView(txn, snapshot), ctx, snapshot.directory), op.cred)
+    return snapshot, inode
 
 
-def mounted_by(txn: ReadTxn, one: Snapshot) -> int:
-    """An open session with its root in the snapshot, or 0. That of a crashed mount stops counting when it expires. A
-    stateless one never counts, because it holds nothing."""
-    if not one.was_mounted:
+def mounted_by(txn: ReadTxn, snapshot: Snapshot) -> int:
+    """Return the number of an open session whose root is in the snapshot, or 0.
+
+    The session of a crashed mount counts until it expires. A stateless session never counts, because it holds nothing.
+    """
+    if not snapshot.was_mounted:
         return 0
-    roots = range(namespace.number_in(one.slot, 0), namespace.number_in(one.slot + 1, 0))
+    roots = range(namespace.number_in(snapshot.slot, 0), namespace.number_in(snapshot.slot + 1, 0))
     for key, value in txn.scan(keys.SESSION):
         volume, root = codec.root_of_session(value)
-        if root in roots and volume == one.volume and not codec.decode_session(keys.number_at(key), value, 0).stateless:
+        if root in roots and volume == snapshot.volume and not codec.decode_session(keys.number_at(key), value, 0).stateless:
             acked = txn.get(keys.session_acked(keys.number_at(key)))
             if acked is not None and not codec.decode_acked(acked).dormant:
                 return keys.number_at(key)
@@ -167,43 +175,47 @@ def _caller(txn: ReadTxn, ctx: Context) -> int:
 
 
 def _creator(txn: ReadTxn, ctx: Context, op: CreateSnapshot, inode: Inode) -> int:
-    """The creator against whose share a new snapshot counts: the schedule's, or else the caller."""
+    """Return the creator whose share a new snapshot counts against: the schedule's creator, or else the caller."""
     value = txn.get(keys.schedule(inode.volume, inode.ino)) if op.period in schedule.Schedule._fields else None
     return _caller(txn, ctx) if value is None else schedule.creator(value)
 
 
 def _require_capacity(txn: ReadTxn, inode: Inode, creator: int) -> None:
     _require_no_entry(txn, inode.ino)
-    for number, most, what in ((inode.ino, DIRECTORY_MAX, "directory"), (ANYWHERE, VOLUME_MAX, "volume")):
-        if catalog.head(txn, inode.volume, number).shown >= most:
-            raise FsError(errno.EDQUOT, f"a {what} has at most {most} snapshots; delete one")
-    own = catalog.head(txn, inode.volume, creator).shown if creator else 0
-    if not leaves_reserve(own, VOLUME_MAX - catalog.head(txn, inode.volume, ANYWHERE).shown, reserve_of(VOLUME_MAX)):
-        why = f"this identity has {own} of the volume's {VOLUME_MAX} snapshots, and others need the rest"
-        raise FsError(errno.EDQUOT, f"{why}; delete one")
+    for number, limit, container in ((inode.ino, DIRECTORY_MAX, "directory"), (ANYWHERE, VOLUME_MAX, "volume")):
+        if catalog.head(txn, inode.volume, number).shown >= limit:
+            raise FsError(errno.EDQUOT, f"a {container} has at most {limit} snapshots; delete one")
+    own_count = catalog.head(txn, inode.volume, creator).shown if creator else 0
+    if not leaves_reserve(own_count, VOLUME_MAX - catalog.head(txn, inode.volume, ANYWHERE).shown, reserve_of(VOLUME_MAX)):
+        reason = f"this identity has {own_count} of the volume's {VOLUME_MAX} snapshots, and others need the rest"
+        raise FsError(errno.EDQUOT, f"{reason}; delete one")
 
 
 def _require_user_limit(txn: ReadTxn, volume: int, uid: int) -> None:
-    most = user_snapshots(load_volume(txn, volume).settings_json)
-    if uid and catalog.head(txn, volume, catalog.creator_of_user(uid)).shown >= most:
-        advice = ("delete one of yours, or " if most else "") + "ask an administrator for `keelfs volume set --user-snapshots`"
-        raise FsError(errno.EDQUOT, f"a user may have {most} snapshots in this volume; {advice}")
+    limit = user_snapshots(load_volume(txn, volume).settings_json)
+    if uid and catalog.head(txn, volume, catalog.creator_of_user(uid)).shown >= limit:
+        advice = ("delete one of yours, or " if limit else "") + "ask an administrator for `keelfs volume set --user-snapshots`"
+        raise FsError(errno.EDQUOT, f"a user may have {limit} snapshots in this volume; {advice}")
 
 
 def _payers(txn: ReadTxn, ctx: Context, inode: Inode, root: int) -> tuple[bytes, ...]:
-    """The accounts that pay for a new snapshot. EDQUOT if one is overdrawn: overwriting is never refused, so further snapshots
-    could keep any amount. The root pays for a volume with a capacity, whose snapshots may keep as much again."""
-    payers, top = ctx.accounting.removals.limited_above(inode.volume, inode.ino), keys.tree(root)
+    """Return the keys of the accounts that pay for a new snapshot. Raises EDQUOT if any of them is overdrawn.
+
+    Overwriting a file is never refused, so without this check further snapshots could retain unlimited data. In a volume with a
+    capacity, the root's account pays as well, and snapshots may retain up to that capacity in addition to the live data.
+    """
+    payers = ctx.accounting.removals.limited_above(inode.volume, inode.ino)
+    root_key = keys.tree(root)
     capacity = ledger(txn, inode.volume).settings.capacity
     overdrawn = [
-        (one, f"the quota of directory {keys.number_at(one)}") for one in payers if ctx.accounting.removals.is_overdrawn(one)
+        (key, f"the quota of directory {keys.number_at(key)}") for key in payers if ctx.accounting.removals.is_overdrawn(key)
     ]
-    if any(budgets.excess(budgets.of_account(txn, top).other, capacity)):
-        overdrawn.append((top, "the volume's capacity"))
+    if any(budgets.excess(budgets.of_account(txn, root_key).other, capacity)):
+        overdrawn.append((root_key, "the volume's capacity"))
     for payer, limit in overdrawn:
-        kept = budgets.kept_text(budgets.of_account(txn, payer))
-        raise FsError(errno.EDQUOT, f"{kept}, and so exceed {limit}; delete a snapshot, or raise the limit")
-    return (*payers, top) if any(capacity) and top not in payers else payers
+        usage_text = budgets.kept_text(budgets.of_account(txn, payer))
+        raise FsError(errno.EDQUOT, f"{usage_text}, and so exceed {limit}; delete a snapshot, or raise the limit")
+    return (*payers, root_key) if any(capacity) and root_key not in payers else payers
 
 
 def _free_slot(txn: ReadTxn, volume: int) -> int:
@@ -214,8 +226,8 @@ def _free_slot(txn: ReadTxn, volume: int) -> int:
     raise FsError(errno.EAGAIN, "too many deleted snapshots are still being removed; try again later")
 
 
-def leads_to(txn: ReadTxn, root: int, path: bytes) -> int:
-    """The inode at a path from the volume's root, or 0."""
+def resolve_path(txn: ReadTxn, root: int, path: bytes) -> int:
+    """Return the inode number at an absolute path in the volume, or 0 if there is none."""
     ino = root if path.startswith(b"/") else 0
     for name in filter(None, path.split(b"/")):
         entry = directory.find(txn, ino, name[:256]) if ino else None

@@ -1,10 +1,10 @@
-"""sweep: one step of background deletion: deleted snapshots, the rest of removed trees (tree_removal.py), expired hours of
-the trash, and the trash itself if it was switched off and is empty.
+"""sweep: do one step of background deletion.
 
-Or it evicts the entries of the trash that the leader names.
+It removes deleted snapshots, the remains of removed trees (tree_removal.py), expired hours of the trash, and the trash itself
+once it is disabled and empty. With `victims`, it instead evicts these entries from the trash.
 
-Result: count = what this step removed, or how many of the victims it has dealt with; 0 = there is nothing to do now. first =
-slices put into the delete queue. survivors, deleted.
+Result: count (the items removed or victims handled, or 0 if there is nothing to do now), first (the slices put into the delete
+queue), survivors, deleted.
 """
 
 from __future__ import annotations
@@ -25,33 +25,37 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
     value = txn.get(keys.volume(op.volume)) if op.volume < 1 << 32 else None
-    if value is None or not codec.decode_volume(op.volume, value).is_live:  # nodes to be loaded may belong to a due hour
+    # A volume that is being loaded must not be swept: nodes that are still to come may belong to an expired hour of the trash.
+    if value is None or not codec.decode_volume(op.volume, value).is_live:
         raise FsError(errno.ENOENT, f"volume {op.volume} does not exist, or is being loaded")
     if op.limit < 1:
-        raise FsError(errno.EINVAL, "limit is at least 1")
+        raise FsError(errno.EINVAL, "limit must be at least 1")
     spared = tree_removal.Spared(frozenset(op.held), op.since, op.spare_all)
-    work = tree_removal.TreeRemoval(txn, ctx, max(op.limit // preserving.slowdown(txn, op.volume), 1), spared)
+    remover = tree_removal.TreeRemoval(txn, ctx, max(op.limit // preserving.slowdown(txn, op.volume), 1), spared)
     if op.victims:
-        evicted = [trash.evict(txn, ctx, work, op.volume, ino) for ino in op.victims if work.left > 0]
-        arrivals = tuple([one for entries in evicted for one in entries])
-        return _result(work)._replace(count=len(evicted), arrivals=arrivals)
+        evicted = [trash.evict(txn, ctx, remover, op.volume, ino) for ino in op.victims if remover.left > 0]
+        arrivals = tuple([entry for entries in evicted for entry in entries])
+        return _result(remover)._replace(count=len(evicted), arrivals=arrivals)
     if (result := snapshot_removal.step(txn, ctx, op.volume, op.limit)).count:
         return result
-    gone = trash.expire(txn, ctx, op.volume, op.limit)
-    if gone:  # the leader has not yet checked which files are open there
-        return Result(count=len(gone), arrivals=gone)
+    expired = trash.expire(txn, ctx, op.volume, op.limit)
+    if expired:  # stop here, because the leader has not yet checked which files in these hours are open
+        return Result(count=len(expired), arrivals=expired)
     trees = list(islice(tree_removal.of_volume(txn, op.volume), op.limit))
-    # The smallest first: behind a tree of millions, a tenant's trees of a few huge files would pile up.
-    for ino, trail in sorted(trees, key=lambda tree: _inodes(txn, tree[0])):
-        if work.left <= 0:
+    # Remove the smallest trees first. Otherwise a tenant's trees of a few huge files would pile up behind one of millions of
+    # inodes.
+    for ino, trail in sorted(trees, key=lambda tree: _inode_count(txn, tree[0])):
+        if remover.left <= 0:
             break
-        work.remove_tree(load_known(txn, ino), trail)
+        remover.remove_tree(load_known(txn, ino), trail)
     ctx.accounting.removals.reweigh_trees()  # later operations of this entry must not count the freed space twice
-    return _result(work)
+    return _result(remover)
 
 
-def _result(work: tree_removal.TreeRemoval) -> Result:
-    return Result(first=work.slices, count=work.removed, survivors=tuple(work.survivors.values()), deleted=tuple(work.deleted))
+def _result(remover: tree_removal.TreeRemoval) -> Result:
+    return Result(
+        first=remover.slices, count=remover.removed, survivors=tuple(remover.survivors.values()), deleted=tuple(remover.deleted)
+    )
 
 
 def has_work(txn: ReadTxn, volume: int, now_ns: int) -> bool:
@@ -60,10 +64,10 @@ def has_work(txn: ReadTxn, volume: int, now_ns: int) -> bool:
 
 
 def backlog(txn: ReadTxn, volume: int) -> int:
-    """About how many inodes Sweep has left, in removed trees and deleted snapshots."""
+    """Estimate how many inodes Sweep still has to delete in removed trees and deleted snapshots."""
     return budgets.of_account(txn, keys.ledger(volume)).other.inodes + snapshot_removal.backlog(txn, volume)
 
 
-def _inodes(txn: ReadTxn, top: int) -> int:
+def _inode_count(txn: ReadTxn, top: int) -> int:
     removal = budgets.find(txn, top)
     return 0 if removal is None else removal.weight.inodes

@@ -20,19 +20,20 @@ def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
         planned.put(key, codec.encode_names(codec.decode_names(state.get(key) or b"").number, size))
     for key in list(accounts.stray_backlogs(state)):
         planned.delete(key)
-    counted = accounts.owners(state)
+    owner_costs = accounts.owners(state)
     for key, value in state.pairs(keys.OWNER):
-        held = _with(codec.decode_account(value), 0, counted.pop(key, usage.Cost()), planned)
-        if held.files or held.dirs or (held.limits is not None and not held.inherited):
-            planned.put(key, codec.encode_account(held))
+        account = _with_usage(codec.decode_account(value), 0, owner_costs.pop(key, usage.Cost()), planned)
+        if account.files or account.dirs or (account.limits is not None and not account.inherited):
+            planned.put(key, codec.encode_account(account))
         else:
             planned.delete(key)
-    for key, cost in counted.items():
-        planned.put(key, codec.encode_account(_with(_EMPTY, 0, cost, planned)))
+    for key, cost in owner_costs.items():
+        planned.put(key, codec.encode_account(_with_usage(_EMPTY, 0, cost, planned)))
 
 
 def _recount_trees(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    table, limited = state.inodes, set()
+    table = state.inodes
+    limited = set()
     sums = accounts.below(state)
     heights = _heights(state, sums)
     for key, _ in state.pairs(keys.TREE):
@@ -42,14 +43,17 @@ def _recount_trees(planned: PlannedChanges, state: State, notes: RepairNotes) ->
         if mode >> 12 != DIRECTORY or not nlink:
             continue
         value = state.get(keys.tree(ino))
-        held = _EMPTY if value is None else codec.decode_account(value)
-        right = _with(held, accounts.account_parent(state, row), sums.of(row), planned)._replace(height=heights[row])
-        planned.put(keys.tree(ino), codec.encode_account(right))
-        if held.limits is not None:
+        account = _EMPTY if value is None else codec.decode_account(value)
+        corrected = _with_usage(account, accounts.account_parent(state, row), sums.of(row), planned)._replace(
+            height=heights[row]
+        )
+        planned.put(keys.tree(ino), codec.encode_account(corrected))
+        if account.limits is not None:
             limited.add(keys.limited(table.volume[row], ino))
     for key, _ in state.pairs(keys.LIMITED):
         if key not in limited:
-            if table.is_living_directory(table.find(ino := keys.number_at(key, 5))):
+            ino = keys.number_at(key, 5)
+            if table.is_living_directory(table.find(ino)):
                 notes.lost(f"the quota of directory {ino}; set it again with `keelfs quota set`")
             planned.delete(key)
     for key in limited:
@@ -57,22 +61,23 @@ def _recount_trees(planned: PlannedChanges, state: State, notes: RepairNotes) ->
 
 
 def _heights(state: State, sums: accounts.SubtreeSums) -> dict[int, int]:
-    """The height of each directory, by row. It changes no more than necessary: the state may be in use meanwhile."""
-    table, heights = state.inodes, dict[int, int]()
+    """Return the height of each directory, by row. Stored heights are kept where possible, because the volume may be in use."""
+    table = state.inodes
+    heights: dict[int, int] = {}
     for row in sorted(filter(table.is_living_directory, range(len(table))), key=sums.height.__getitem__):
         value = state.get(keys.tree(table.number[row]))
-        kept = 0 if value is None else codec.decode_account(value).height
-        heights[row] = max(heights.get(row, 0), min(kept, sums.dirs[row]))
-        above = table.find(accounts.account_parent(state, row))
-        heights[above] = max(heights.get(above, 0), heights[row] + 1)
+        stored_height = 0 if value is None else codec.decode_account(value).height
+        heights[row] = max(heights.get(row, 0), min(stored_height, sums.dirs[row]))
+        parent_row = table.find(accounts.account_parent(state, row))
+        heights[parent_row] = max(heights.get(parent_row, 0), heights[row] + 1)
     return heights
 
 
-def _with(held: KeptAccount, parent: int, cost: usage.Cost, planned: PlannedChanges) -> KeptAccount:
+def _with_usage(account: KeptAccount, parent: int, cost: usage.Cost, planned: PlannedChanges) -> KeptAccount:
     """The account with its actual usage. If that exceeds a soft limit, the grace period starts now."""
-    exceeds = usage.exceeds_soft(held.limits, cost.bytes, cost.files + cost.dirs)
-    since = (held.since_ns or now_of(planned)) if exceeds else 0
-    return KeptAccount(parent, *cost, held.limits, since, held.inherited, moved_ns=held.moved_ns)
+    exceeds = usage.exceeds_soft(account.limits, cost.bytes, cost.files + cost.dirs)
+    since = (account.since_ns or now_of(planned)) if exceeds else 0
+    return KeptAccount(parent, *cost, account.limits, since, account.inherited, moved_ns=account.moved_ns)
 
 
 def now_of(planned: PlannedChanges) -> int:

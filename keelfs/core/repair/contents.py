@@ -18,63 +18,70 @@ from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 
 def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    kinds: dict[int, tuple[int, bool]] = {}
+    kinds: dict[int, tuple[int, bool]] = {}  # slice -> (size, is inline)
     owners: Counter[int] = Counter()
     covered: Counter[int] = Counter()
     sizes: dict[int, int] = {}
-    last: dict[int, int] = {}  # file -> chunk of its last record so far
-    agreed = _agreed_sizes(state)
+    last_chunk: dict[int, int] = {}  # file -> chunk of its last record so far
+    majority_sizes = _majority_sizes(state)
     for key, value in state.pairs(keys.CHUNK):
         ino, index = keys.number_at(key), keys.short_at(key, 9)
         row = state.inodes.find(ino)
-        if row == NOWHERE:  # its file is unknown: it stays with its slices, for a repair with a backup
-            for held in extents.slices(value):
-                owners[held.slice] += 1
-                kinds.setdefault(held.slice, (held.size, held.inline))
+        if row == NOWHERE:  # the inode is missing: keep the chunk and its slices, for a later repair from a backup
+            for ref in extents.slices(value):
+                owners[ref.slice] += 1
+                kinds.setdefault(ref.slice, (ref.size, ref.inline))
             continue
         if state.inodes.mode[row] >> 12 != REGULAR:
             planned.delete(key)
             notes.lost(f"chunk {index} of inode {ino} belonged to no file")
             continue
         before = extents.decode(value)
-        sized = [one._replace(size=agreed[one.slice]) if one.slice in agreed else one for one in before]
-        chunk = _sound(planned, sized, kinds, notes) if index < FILE_SIZE_MAX // CHUNK_BYTES else []
-        run = min(extents.run_before(value), index - last.get(ino, -1) - 1) if chunk else 0
+        resized = [extent._replace(size=majority_sizes.get(extent.slice, extent.size)) for extent in before]
+        chunk = _valid_extents(planned, resized, kinds, notes) if index < FILE_SIZE_MAX // CHUNK_BYTES else []
+        run = min(extents.run_before(value), index - last_chunk.get(ino, -1) - 1) if chunk else 0
         if run:
             chunk = [chunk[0]._replace(off=run)]
-        last[ino] = index
+        last_chunk[ino] = index
         if len(chunk) < len(before):
             notes.lost(f"a part of inode {ino}, chunk {index}: {len(before) - len(chunk)} extents were invalid")
         if chunk != before:
-            planned.put(key, extents.encode(chunk)) if chunk else planned.delete(key)
+            if chunk:
+                planned.put(key, extents.encode(chunk))
+            else:
+                planned.delete(key)
         covered[ino] += extents.allocated(index, extents.encode(chunk))
-        owners.update({one.slice for one in chunk} - {ZEROS})
-        ends = [index * CHUNK_BYTES + one.pos + one.length for one in chunk if one.slice != ZEROS]
+        owners.update({extent.slice for extent in chunk} - {ZEROS})
+        ends = [index * CHUNK_BYTES + extent.pos + extent.length for extent in chunk if extent.slice != ZEROS]
         if ends and ends[-1] > state.inodes.size[row]:
             sizes[ino] = max(sizes.get(ino, 0), ends[-1])
     for _, value in state.saved_chunks():
-        for held in extents.slices(value):
-            owners[held.slice] += 1
-            kinds.setdefault(held.slice, (held.size, held.inline))
+        for ref in extents.slices(value):
+            owners[ref.slice] += 1
+            kinds.setdefault(ref.slice, (ref.size, ref.inline))
     _repair_inodes(planned, state, covered, sizes, notes)
     _repair_slices(planned, state, kinds, owners)
     _repair_classes(planned, state, kinds)
 
 
-def _agreed_sizes(state: State) -> dict[int, int]:
-    """The size that most owners give each shared slice. The size is part of the objects' names, so one damaged record must not
-    decide it for all files of a pack."""
+def _majority_sizes(state: State) -> dict[int, int]:
+    """Return the size of each shared slice, by a vote among its owners.
+
+    The size is part of the objects' names, so one damaged record must not decide it for all files of a pack.
+    """
     shared = {keys.number_at(key) for key, _ in state.pairs(keys.SLICE_REFS)}
     if not shared:
         return {}
-    votes = Counter(one for _, value in state.all_chunks() for one in extents.slices(value) if one.slice in shared)
-    return {one.slice: one.size for one, count in reversed(votes.most_common()) if count > 1}
+    votes = Counter(ref for _, value in state.all_chunks() for ref in extents.slices(value) if ref.slice in shared)
+    return {ref.slice: ref.size for ref, count in reversed(votes.most_common()) if count > 1}
 
 
 def _repair_inodes(
     planned: PlannedChanges, state: State, covered: Counter[int], sizes: dict[int, int], notes: RepairNotes
 ) -> None:
-    """Correct `allocated`, and the size of files that are shorter than their data. `sizes`: where the data of those ends."""
+    """Correct `allocated`, and extend the files that are shorter than their data. `sizes` maps these files to their
+    new size.
+    """
     for row, (ino, allocated) in enumerate(zip(state.inodes.number, state.inodes.allocated, strict=True)):
         if allocated != covered[ino] or ino in sizes:
             inode = planned.inode(ino)
@@ -82,37 +89,37 @@ def _repair_inodes(
             size = sizes.get(ino, state.inodes.size[row])
             planned.store(inode._replace(allocated=covered[ino], size=size))
             if ino in sizes:
-                notes.made(f"inode {ino} had a size smaller than its data; its size is now {size} bytes")
+                notes.remark(f"inode {ino} had a size smaller than its data; its size is now {size} bytes")
 
 
-def _sound(
+def _valid_extents(
     planned: PlannedChanges, chunk: list[Extent], kinds: dict[int, tuple[int, bool]], notes: RepairNotes
 ) -> list[Extent]:
     """The valid extents, in order. An extent that overlaps an earlier one is cut."""
-    kept: list[Extent] = []
-    at = 0
-    for one in sorted(chunk):
-        cut = extents.clip(one, at, CHUNK_BYTES)
-        if cut.slice != ZEROS:
-            cut = cut._replace(length=min(cut.length, cut.size - cut.off))
-        if cut.length < 1 or not cut.slice or not fits(cut, CHUNK_BYTES):
+    valid: list[Extent] = []
+    end = 0
+    for extent in sorted(chunk):
+        clipped = extents.clip(extent, end, CHUNK_BYTES)
+        if clipped.slice != ZEROS:
+            clipped = clipped._replace(length=min(clipped.length, clipped.size - clipped.off))
+        if clipped.length < 1 or not clipped.slice or not fits(clipped, CHUNK_BYTES):
             continue
-        if cut.slice != ZEROS:
-            if cut.slice not in kinds:
-                kinds[cut.slice] = _kind(planned, cut)
-                if cut.inline and not kinds[cut.slice][1]:
-                    notes.lost(f"the inline bytes of slice {cut.slice} are incomplete; reading them gives an error")
-            size, inline = kinds[cut.slice]
-            cut = cut._replace(size=size, inline=inline)
-        kept.append(cut)
-        at = cut.pos + cut.length
-    return kept
+        if clipped.slice != ZEROS:
+            if clipped.slice not in kinds:
+                kinds[clipped.slice] = _kind(planned, clipped)
+                if clipped.inline and not kinds[clipped.slice][1]:
+                    notes.lost(f"the inline bytes of slice {clipped.slice} are incomplete; reading them gives an error")
+            size, inline = kinds[clipped.slice]
+            clipped = clipped._replace(size=size, inline=inline)
+        valid.append(clipped)
+        end = clipped.pos + clipped.length
+    return valid
 
 
-def _kind(planned: PlannedChanges, one: Extent) -> tuple[int, bool]:
-    """Size and kind of a slice from now on: inline only if its data exists."""
-    value = planned.get(keys.inline(one.slice))
-    return one.size, value is not None and len(value) == one.size
+def _kind(planned: PlannedChanges, extent: Extent) -> tuple[int, bool]:
+    """Return (size, is inline) for the extent's slice. It counts as inline only if its inline data is complete."""
+    value = planned.get(keys.inline(extent.slice))
+    return extent.size, value is not None and len(value) == extent.size
 
 
 def _repair_slices(planned: PlannedChanges, state: State, kinds: dict[int, tuple[int, bool]], owners: Counter[int]) -> None:

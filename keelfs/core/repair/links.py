@@ -23,15 +23,16 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     links = Sorted(state.workspace, 16)
     with links.adding() as add_link:
         for key, value in state.pairs(keys.DENTRY):
-            parent, (named, kind, _) = keys.number_at(key), codec.decode_dentry(value)
-            row, above = table.find(named), table.find(parent)
-            if row == NOWHERE or above == NOWHERE:
+            parent = keys.number_at(key)
+            child, kind, _ = codec.decode_dentry(value)
+            row, parent_row = table.find(child), table.find(parent)
+            if row == NOWHERE or parent_row == NOWHERE:
                 continue
             names[row] += 1
             parents[row] = parent
-            subdirs[above] += kind == DIRECTORY
+            subdirs[parent_row] += kind == DIRECTORY
             if kind != DIRECTORY:
-                add_link(named << 64 | parent)
+                add_link(child << 64 | parent)
     roots = state.unnamed_tops
     for row, ino in enumerate(table.number):
         count = names[row]
@@ -41,8 +42,9 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
             nlink = 2 + subdirs[row] if count or ino in roots or ino not in state.orphans else 0
             parent = 0 if ino in roots or not nlink else parents[row]
         else:
-            nlink, parent = count or int(ino in roots), parents[row] if count == 1 else 0
-        _set(planned, ino, (table.nlink[row], table.parent[row]), (nlink, parent))
+            nlink = count or int(ino in roots)
+            parent = parents[row] if count == 1 else 0
+        _set_nlink_and_parent(planned, ino, (table.nlink[row], table.parent[row]), (nlink, parent))
         if nlink:
             planned.delete(keys.orphan(ino))
         elif ino not in state.orphans:
@@ -53,24 +55,24 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     _repair_links(planned, state, links, names)
 
 
-def _set(planned: PlannedChanges, ino: int, held: tuple[int, int], wanted: tuple[int, int]) -> None:
-    if held != wanted:
+def _set_nlink_and_parent(planned: PlannedChanges, ino: int, actual: tuple[int, int], expected: tuple[int, int]) -> None:
+    if actual != expected:
         inode = planned.inode(ino)
         assert inode is not None
-        planned.store(inode._replace(nlink=wanted[0], parent=wanted[1]))
+        planned.store(inode._replace(nlink=expected[0], parent=expected[1]))
 
 
 def _repair_links(planned: PlannedChanges, state: State, links: Sorted, names: memoryview) -> None:
     """Correct the counts of names by directory, for files with several names."""
-    wanted = set()
+    expected_keys = set()
     for record, group in groupby(links):
         ino, parent = record >> 64, record & (1 << 64) - 1
         if names[state.inodes.find(ino)] > 1:
             key = keys.link(ino, parent)
-            wanted.add(key)
+            expected_keys.add(key)
             value = state.get(key)
             charged = state.inodes.charged[state.inodes.find(ino)] if value is None else codec.decode_names(value).bytes
             planned.put(key, codec.encode_names(sum(1 for _ in group), charged))
     for key, _ in state.pairs(keys.LINK):
-        if key not in wanted:
+        if key not in expected_keys:
             planned.delete(key)

@@ -37,7 +37,7 @@ from keelfs.core.txn import ReadTxn
 
 
 class RepairPlan(NamedTuple):
-    found: list[Violation]  # present violations
+    found: list[Violation]  # violations before the repair
     changes: list[PlannedChange]
     losses: list[str]
     remarks: list[str]
@@ -51,10 +51,10 @@ STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Repai
     (frozenset({1}), values.repair),
     (frozenset({35}), trash.unlist),
     (frozenset({20}), volumes.repair_roots),
-    (frozenset({38}), clones.give_up),
-    (frozenset({2, 11}), lost.remake),
+    (frozenset({38}), clones.cancel_all),
+    (frozenset({2, 11}), lost.recreate),
     (frozenset({2, 5, 6, 9}), entries.repair),
-    (frozenset({3, 6, 8}), lost.name_again),
+    (frozenset({3, 6, 8}), lost.reconnect),
     (frozenset({3, 4, 6, 7, 8}), links.repair),
     (frozenset({10, 11, 12, 13}), contents.repair),
     (frozenset({60}), junctions.repair),
@@ -81,20 +81,20 @@ def plan(txn: ReadTxn, workspace: Workspace | None = None) -> RepairPlan:
     """Compute the plan. `txn` is not changed, and must not change meanwhile."""
     planned, notes = PlannedChanges(txn), RepairNotes()
     state = State(planned, workspace)
-    found = left = list(violations(state))
+    initial = remaining = list(violations(state))
     idle: set[int] = set()  # stages that changed nothing since the last change
     for _ in range(ROUNDS_MAX):
-        broken = {violation.number for violation in left}
-        wanted = broken - LAST or broken
-        at = next((at for at, (numbers, _) in enumerate(STAGES) if numbers & wanted and at not in idle), None)
-        if at is None:
+        broken = {violation.number for violation in remaining}
+        due = broken - LAST or broken
+        stage = next((stage for stage, (numbers, _) in enumerate(STAGES) if numbers & due and stage not in idle), None)
+        if stage is None:
             break
         before = planned.writes
-        STAGES[at][1](planned, state, notes)
+        STAGES[stage][1](planned, state, notes)
         if planned.writes == before:
-            idle.add(at)
+            idle.add(stage)
             continue
         idle.clear()
         state = State(planned, workspace)
-        left = list(violations(state))
-    return RepairPlan(found, planned.changes(), notes.losses, notes.remarks, left)
+        remaining = list(violations(state))
+    return RepairPlan(initial, planned.changes(), notes.losses, notes.remarks, remaining)

@@ -18,7 +18,7 @@ Pair = tuple[bytes, bytes]
 
 
 class PlannedChange(NamedTuple):
-    """The change of a key. None: the key does not exist."""
+    """The change of one key. A value of None means that the key does not exist."""
 
     key: bytes
     old: bytes | None
@@ -26,7 +26,7 @@ class PlannedChange(NamedTuple):
 
 
 class RepairNotes:
-    """What users must know besides the violations: what is lost, and what was moved."""
+    """Messages for the user about the effects of a repair: `losses` says what was lost, and `remarks` what was changed."""
 
     def __init__(self) -> None:
         self.losses: list[str] = []
@@ -36,7 +36,7 @@ class RepairNotes:
         if text not in self.losses:
             self.losses.append(text)
 
-    def made(self, text: str) -> None:
+    def remark(self, text: str) -> None:
         if text not in self.remarks:
             self.remarks.append(text)
 
@@ -83,5 +83,5 @@ class PlannedChanges:
     def changes(self) -> list[PlannedChange]:
         """All differences from the state, in key order."""
         changed = sorted([pair for pairs in self._changed.values() for pair in pairs.items()])
-        found = [PlannedChange(key, self._below.get(key), new) for key, new in changed]
-        return [one for one in found if one.old != one.new]
+        changes = [PlannedChange(key, self._below.get(key), new) for key, new in changed]
+        return [change for change in changes if change.old != change.new]

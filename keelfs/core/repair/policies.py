@@ -1,4 +1,7 @@
-"""Repairs policies (I61). A directory whose policy is lost becomes exempt, or the policy above it could remove its files."""
+"""Repairs policies (I61).
+
+A directory whose policy is lost becomes exempt. Otherwise the policy of an ancestor could remove its files.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,14 @@ from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 
 def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    found = texts(state)
+    policy_texts = texts(state)
     for key in dict(state.pairs(keys.POLICY)):
-        if key == key_of(state, ino := keys.number_at(key, 5)):
-            found.setdefault(ino, b"")
+        ino = keys.number_at(key, 5)
+        if key == key_of(state, ino):
+            policy_texts.setdefault(ino, b"")
         else:
             planned.delete(key)
-    for ino, text in found.items():
+    for ino, text in policy_texts.items():
         if not (key := key_of(state, ino)):
             planned.delete(keys.xattr(ino, xattrs.POLICY))
             continue

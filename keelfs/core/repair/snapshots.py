@@ -1,7 +1,8 @@
 """Repairs snapshots (I49, I50). The catalog and the list of changes follow from the records and the saved versions.
 
-A lost version or history cannot be made again. The snapshots that contain its inode would show wrong contents, so they are
-deleted, and the service removes them as usual. This stage comes first, because unreadable keys tell which inodes they were for.
+A lost version or history cannot be reconstructed. The snapshots that contain its inode would show wrong contents, so they are
+deleted, and the service removes them as usual. This stage must run before unreadable keys are deleted, because these keys
+identify the affected inodes.
 """
 
 from __future__ import annotations
@@ -16,39 +17,40 @@ from keelfs.core.snapshots.history import Span
 
 
 def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    found = SnapshotRecount(state)
-    spans = {one for ino in found.broken for one in _containing(state, found, ino)}
-    for name in sorted(found.living):
-        one = found.records[name]
-        if any(volume == one.volume and span.has(one) for volume, span in spans):
-            found.living.remove(name)
-            what = f"snapshot {one.name.decode(errors='replace')!r} of {one.path.decode(errors='replace') or one.directory}"
-            notes.lost(f"{what} in volume {one.volume} is deleted: it has lost an old version of a file or directory")
-    wrong = found.wrong_changes | found.wrong_catalog()
-    for ino in found.broken:
-        wrong |= dict.fromkeys([keys.history(ino), *[key for key, _ in state.txn.scan(_versions(ino))]])
-    for key, value in wrong.items():
+    recount = SnapshotRecount(state)
+    spans = {volume_span for ino in recount.broken for volume_span in _containing(state, recount, ino)}
+    for name in sorted(recount.living):
+        snapshot = recount.records[name]
+        if any(volume == snapshot.volume and span.has(snapshot) for volume, span in spans):
+            recount.living.remove(name)
+            location = snapshot.path.decode(errors="replace") or snapshot.directory
+            label = f"snapshot {snapshot.name.decode(errors='replace')!r} of {location}"
+            notes.lost(f"{label} in volume {snapshot.volume} is deleted: it has lost an old version of a file or directory")
+    corrections = recount.wrong_changes | recount.wrong_catalog()
+    for ino in recount.broken:
+        corrections |= dict.fromkeys([keys.history(ino), *[key for key, _ in state.txn.scan(_versions_prefix(ino))]])
+    for key, value in corrections.items():
         if value is not None:
             planned.put(key, value)
             continue
-        if key[:1] == keys.SNAPSHOT_NAME and state.get(key) and not _is_recorded(state, found, key):
+        if key[:1] == keys.SNAPSHOT_NAME and state.get(key) and not _is_recorded(state, recount, key):
             notes.lost(f"snapshot {key[13:].decode(errors='replace')!r} of directory {keys.number_at(key, 5)} has no record")
         planned.delete(key)
 
 
-def _is_recorded(state: State, found: SnapshotRecount, name_key: bytes) -> bool:
-    return (keys.short_at(name_key, 1), codec.decode_counter(state.get(name_key) or b"")) in found.records
+def _is_recorded(state: State, recount: SnapshotRecount, name_key: bytes) -> bool:
+    return (keys.short_at(name_key, 1), codec.decode_counter(state.get(name_key) or b"")) in recount.records
 
 
-def _versions(ino: int) -> bytes:
+def _versions_prefix(ino: int) -> bytes:
     return keys.VERSION + ino.to_bytes(8)
 
 
-def _containing(state: State, found: SnapshotRecount, ino: int) -> list[tuple[int, Span]]:
-    """The snapshots that may read a saved version of an inode, each span with its volume."""
-    past = found.history_of(ino)
-    spans = [(past.volume, span) for span in past.spans] if past else []
-    for key, value in state.pairs(_versions(ino)):
-        if (number := keys.of_version(key)[1]) > (past.newest if past else 0):
+def _containing(state: State, recount: SnapshotRecount, ino: int) -> list[tuple[int, Span]]:
+    """Return (volume, span) pairs for the snapshots that may read a saved version of an inode."""
+    inode_history = recount.history_of(ino)
+    spans = [(inode_history.volume, span) for span in inode_history.spans] if inode_history else []
+    for key, value in state.pairs(_versions_prefix(ino)):
+        if (number := keys.of_version(key)[1]) > (inode_history.newest if inode_history else 0):
             spans.append((history.decode_saved(value).volume, Span(ANYWHERE, 0, 0, number)))
     return spans

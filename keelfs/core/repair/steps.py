@@ -1,7 +1,7 @@
 """Splits the changes of a plan into operations small enough for a log entry.
 
 Related changes are in one operation as long as they fit. A larger plan is applied in key order. If it is interrupted, the state
-is as damaged as before or less, and the next repair checks it again."""
+is no more damaged than before, and the next repair checks it again."""
 
 from __future__ import annotations
 
@@ -21,26 +21,28 @@ STEP_BYTES: Final = 2 << 20
 
 def steps(changes: Iterable[PlannedChange]) -> Iterator[Repair]:
     """The operations that apply `changes`."""
-    made: list[KeyChange] = []
+    key_changes: list[KeyChange] = []
     corrections: list[Correction] = []
     size = 0
     for change in changes:
-        more = len(change.key) + len(change.new or b"") + 32
-        if (made or corrections) and (size + more > STEP_BYTES or len(made) + len(corrections) >= CHANGES_MAX):
-            yield Repair(tuple(made), tuple(corrections))
-            made, corrections, size = [], [], 0
-        size += more
+        change_bytes = len(change.key) + len(change.new or b"") + 32
+        if (key_changes or corrections) and (
+            size + change_bytes > STEP_BYTES or len(key_changes) + len(corrections) >= CHANGES_MAX
+        ):
+            yield Repair(tuple(key_changes), tuple(corrections))
+            key_changes, corrections, size = [], [], 0
+        size += change_bytes
         correction = _correction(change)
         if correction is not None:
             corrections.append(correction)
         else:
-            made.append(KeyChange(change.key, digest(change.old), change.new))
-    if made or corrections:
-        yield Repair(tuple(made), tuple(corrections))
+            key_changes.append(KeyChange(change.key, digest(change.old), change.new))
+    if key_changes or corrections:
+        yield Repair(tuple(key_changes), tuple(corrections))
 
 
 def _correction(change: PlannedChange) -> Correction | None:
-    """The difference, if only the usage differs."""
+    """Express the change as a usage delta. Return None if anything besides the usage changes."""
     key, old, new = change
     if old is None or new is None:
         return None
@@ -51,10 +53,11 @@ def _correction(change: PlannedChange) -> Correction | None:
                 return None
             return Correction(key, after.usage.bytes - before.usage.bytes, after.usage.inodes - before.usage.inodes, 0)
         if key[:1] in (keys.TREE, keys.OWNER):
-            was, now = codec.decode_account(old), codec.decode_account(new)
-            if (was.parent, was.height, was.limits, was.inherited) != (now.parent, now.height, now.limits, now.inherited):
+            stored, recounted = codec.decode_account(old), codec.decode_account(new)
+            stored_fields = (stored.parent, stored.height, stored.limits, stored.inherited)
+            if stored_fields != (recounted.parent, recounted.height, recounted.limits, recounted.inherited):
                 return None
-            return Correction(key, now.bytes - was.bytes, now.files - was.files, now.dirs - was.dirs)
+            return Correction(key, recounted.bytes - stored.bytes, recounted.files - stored.files, recounted.dirs - stored.dirs)
     except CorruptState:
         pass
     return None

@@ -1,4 +1,4 @@
-"""Removes invalid positions of mirrors (I40); the mirrors send them again. A fence with a wrong epoch (I41) stays a fence."""
+"""Removes invalid positions of mirrors (I40), which the mirrors then report again, and corrects the epoch of a fence (I41)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
         position = decode(key, value)
         if not position.now_ns <= position.reported_ns <= now_ns:
             planned.delete(key)
-            notes.made(f"the progress of mirror {position.cluster} was reset; the mirror reports it again")
+            notes.remark(f"the progress of mirror {position.cluster} was reset; the mirror reports it again")
     fence, epoch = succession.fence(planned), succession.epoch(planned)
     if fence is not None and fence.epoch <= epoch:
         planned.put(keys.FENCE, succession.encode(replace(fence, epoch=epoch + 1)))
-        notes.made(f"cluster {fence.cluster} still owns the data; this one accepts no writes")
+        notes.remark(f"cluster {fence.cluster} still owns the data; this one accepts no writes")

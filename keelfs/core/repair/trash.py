@@ -18,23 +18,26 @@ _HOUR: Final = re.compile(rb"\d{4,}-\d\d-\d\d-\d\d")
 
 
 def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    own: set[int] = set()
+    trash_dirs: set[int] = set()
     for number, volume in state.volumes.items():
         if not volume.destroyed:
-            _repair_volume(planned, number, volume, own, notes)
-    for ino in state.inodes.of_trash - own:
+            _repair_volume(planned, number, volume, trash_dirs, notes)
+    for ino in state.inodes.of_trash - trash_dirs:
         inode = planned.inode(ino)
         if inode is not None and not is_leaving(state, ino):
             planned.store(inode._replace(flags=inode.flags & ~(TRASH | IMMUTABLE)))
 
 
 def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """Repair I48. An entry whose record is lost is charged to its owner again, and stays until its hour expires."""
-    found = removals.differences(state)
-    for ino in found.flagged:
+    """Repair removal records and budgets (I48).
+
+    A trash entry whose record is lost is charged to its owner again, and stays until its hour expires.
+    """
+    differences = removals.differences(state)
+    for ino in differences.flagged:
         if (inode := planned.inode(ino)) is not None:
             planned.store(inode._replace(flags=inode.flags & ~TRASHED))
-    for key, value in found.values.items():
+    for key, value in differences.values.items():
         if value is None:
             planned.delete(key)
         else:
@@ -42,7 +45,7 @@ def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
 
 
 def unlist(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """Remove entries from the list of removed trees that are not removed trees. Later stages rely on that list."""
+    """Drop invalid entries from the list of removed trees, on which later stages rely."""
     for ino in state.detached:
         inode = planned.inode(ino)
         if inode is None or not inode.is_dir or not inode.nlink or inode.parent:
@@ -50,37 +53,37 @@ def unlist(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
                 planned.delete(keys.detached(number, ino))
 
 
-def _repair_volume(planned: PlannedChanges, number: int, volume: Volume, own: set[int], notes: RepairNotes) -> None:
-    """Take the days from the settings, and the trash from the name `.trash` if that is valid."""
+def _repair_volume(planned: PlannedChanges, number: int, volume: Volume, trash_dirs: set[int], notes: RepairNotes) -> None:
+    """Rebuild a volume's trash record from its settings and its `.trash` directory, and repair the names and flags inside."""
     value = planned.get(keys.ledger(number))
     if value is None:
         return
     ledger, key = codec.decode_ledger(value), keys.trash(number)
-    kept = planned.get(key)
+    record = planned.get(key)
     entry = directory.find(planned, volume.root, NAME)
     top = None if entry is None else planned.inode(entry.ino)
-    known = codec.decode_trash(kept).ino if kept is not None else 0
+    recorded_ino = codec.decode_trash(record).ino if record is not None else 0
     # A user may own a directory of that name. It is the trash only if its flag or the volume's record says so.
-    if top is None or not top.is_dir or not (top.flags & TRASH or top.ino == known):
+    if top is None or not top.is_dir or not (top.flags & TRASH or top.ino == recorded_ino):
         planned.delete(key)
         if ledger.settings.trash_days:
-            off = ledger._replace(settings=ledger.settings._replace(trash_days=0))
-            planned.put(keys.ledger(number), codec.encode_ledger(off))
-            notes.made(f"volume {volume.name!r} lost its trash; turn it on with: keelfs volume set --trash-days")
+            without_trash = ledger._replace(settings=ledger.settings._replace(trash_days=0))
+            planned.put(keys.ledger(number), codec.encode_ledger(without_trash))
+            notes.remark(f"volume {volume.name!r} lost its trash; turn it on with: keelfs volume set --trash-days")
         return
-    days = ledger.settings.trash_days or (codec.decode_trash(kept).days if kept is not None else 1)
+    days = ledger.settings.trash_days or (codec.decode_trash(record).days if record is not None else 1)
     planned.put(key, codec.encode_trash(top.ino, days))
-    _own(planned, top.ino, IMMUTABLE | TRASH, own)
+    _mark_as_trash(planned, top.ino, IMMUTABLE | TRASH, trash_dirs)
     # The trash has three levels: hours, owners, removed inodes. Expiry and restoring parse their names, so each must be valid.
     for hour, name in _entries(planned, top.ino):
-        _own(planned, hour, IMMUTABLE | TRASH, own)
+        _mark_as_trash(planned, hour, IMMUTABLE | TRASH, trash_dirs)
         if not _HOUR.fullmatch(name):
             _rename(planned, top.ino, name, hour_name(codec.decode_counter(planned.get(keys.TIME) or codec.encode_counter(0))))
         for owner, uid in _entries(planned, hour):
-            _own(planned, owner, TRASH, own)
-            found = planned.inode(owner)
-            if found is not None and uid != b"%d" % found.uid:
-                _rename(planned, hour, uid, b"%d" % found.uid)
+            _mark_as_trash(planned, owner, TRASH, trash_dirs)
+            owner_dir = planned.inode(owner)
+            if owner_dir is not None and uid != b"%d" % owner_dir.uid:
+                _rename(planned, hour, uid, b"%d" % owner_dir.uid)
             for ino, label in _entries(planned, owner):
                 if not re.fullmatch(rb"\d+-%d-.+" % ino, label, re.DOTALL):
                     _rename(planned, owner, label, (b"%d-%d-" % (volume.root, ino) + label)[:NAME_MAX])
@@ -90,10 +93,10 @@ def _entries(planned: PlannedChanges, parent: int) -> list[tuple[int, bytes]]:
     return [(codec.decode_dentry(value).ino, key[9:]) for key, value in planned.scan(keys.dentries(parent))]
 
 
-def _own(planned: PlannedChanges, ino: int, flags: int, own: set[int]) -> None:
+def _mark_as_trash(planned: PlannedChanges, ino: int, flags: int, trash_dirs: set[int]) -> None:
     inode = planned.inode(ino)
     if inode is not None and inode.is_dir:
-        own.add(ino)
+        trash_dirs.add(ino)
         planned.store(inode._replace(flags=flags))
 
 

@@ -10,7 +10,7 @@ from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 
 def replace_damaged(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """Mark the days of unreadable pages as unknown. Without its day, a file that is in use could expire."""
+    """Mark the days of unreadable pages as unknown. If a page were deleted instead, a file that is in use could expire."""
     for key in state.damage:
         if key[:1] == keys.USE_PAGE and len(key) == len(keys.use_page(0, 0)):
             planned.put(key, use_pages.encode([use_pages.UNKNOWN_DAY] * use_pages.PAGE_INODES))

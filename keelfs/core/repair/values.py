@@ -15,12 +15,12 @@ from keelfs.core.data import extents
 from keelfs.core.invariants import State
 from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
-#: Nothing else in the state has this information: these stay as they are, for a repair with a backup.
+#: These cannot be reconstructed from the rest of the state, so they are left for a repair from a backup.
 _IRREPLACEABLE: Final = (keys.VOLUME, keys.RAFT_GROUP)
 #: Without these, a cluster could accept writes to data that another one owns.
 _IRREPLACEABLE_KEYS: Final = (keys.FORMAT, keys.MIRROR, keys.EPOCH, keys.FENCE, keys.OWN_GROUP)
 
-#: The notes on values that are lost; other kinds are reconstructed.
+#: How the loss of each kind of value is described to the user. Kinds that are not listed are reconstructed.
 _LOST: Final = {
     keys.INODE: "the attributes of an inode",
     keys.XATTR: "an extended attribute",
@@ -51,7 +51,7 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
             _repair_chunk(planned, key, value, notes)
             continue
         if key == keys.grants(grant_table.FIRST_ADMIN.name):
-            planned.put(key, grant_table.EMPTY)  # without the key, a revoked administrator would be back
+            planned.put(key, grant_table.EMPTY)  # deleting the key would restore a revoked administrator's role
         elif prefix == keys.REVOKED_TOKEN and revoked_tokens.ID.fullmatch(key[1:].decode("latin-1")):
             planned.put(key, codec.encode_counter(revoked_tokens.expiry_of(value or b"")))
         else:
@@ -63,12 +63,12 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
 
 
 def _repair_chunk(planned: PlannedChanges, key: bytes, value: bytes, notes: RepairNotes) -> None:
-    """Keep the complete records at the start."""
-    whole = len(value) - (len(value) - 1) % extents.RECORD_BYTES
-    kept = value[:whole] if value[:1] == extents.EMPTY else b""
+    """Truncate a damaged chunk value to its complete extent records, or delete it if there are none."""
+    valid_length = len(value) - (len(value) - 1) % extents.RECORD_BYTES
+    salvaged = value[:valid_length] if value[:1] == extents.EMPTY else b""
     notes.lost(f"a part of inode {keys.number_at(key)}, chunk {keys.short_at(key, 9)}: its extents could not be read")
-    if len(kept) > 1:
-        planned.put(key, kept)
+    if len(salvaged) > 1:
+        planned.put(key, salvaged)
     else:
         planned.delete(key)
 

@@ -1,5 +1,5 @@
 """Repairs volumes: names and roots (I20), usage by a recount (I14), counters above all assigned numbers (I15). If no other
-violation is left, quarantines end (I44)."""
+violation is left, quarantines are lifted (I44)."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ def repair_roots(planned: PlannedChanges, state: State, notes: RepairNotes) -> N
         row = state.inodes.find(volume.root)
         root = planned.inode(volume.root) if row != NOWHERE else None
         if root is None:
-            notes.made(f"the root of volume {volume.name!r} was created again; it belongs to root, so check its owner and mode")
+            notes.remark(
+                f"the root of volume {volume.name!r} was created again; it belongs to root, so check its owner and mode"
+            )
             root = blank(planned, volume.root, DIRECTORY, number, 0)
         if not root.is_dir:
             root = blank(planned, volume.root, DIRECTORY, number, 0)._replace(uid=root.uid, gid=root.gid)
-            notes.made(f"the root of volume {volume.name!r} was not a directory")
+            notes.remark(f"the root of volume {volume.name!r} was not a directory")
         planned.store(root._replace(volume=number, parent=0, nlink=max(root.nlink, 2)))
 
 
@@ -43,24 +45,26 @@ def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
             if (inode := planned.inode(table.number[row])) is not None:
                 planned.store(inode._replace(volume=min(state.volumes)))
         return  # the next round counts them
-    counted = volume_inodes(state)
-    charged = volume_bytes(state)
+    inode_counts = volume_inodes(state)
+    byte_counts = volume_bytes(state)
     for key, _ in state.pairs(keys.LEDGER):
         if keys.short_at(key, 1) not in state.volumes:
             planned.delete(key)
-    for number, one in state.volumes.items():
+    for number, record in state.volumes.items():
         value = planned.get(keys.ledger(number))
-        settings = _settings(one) if value is None else codec.decode_ledger(value).settings
-        planned.put(keys.ledger(number), codec.encode_ledger(Ledger(Usage(charged[number], counted[number]), settings)))
+        settings = _settings(record) if value is None else codec.decode_ledger(value).settings
+        planned.put(
+            keys.ledger(number), codec.encode_ledger(Ledger(Usage(byte_counts[number], inode_counts[number]), settings))
+        )
 
 
 def release(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """End all quarantines."""
+    """Lift all quarantines."""
     for key, _ in list(state.pairs(keys.QUARANTINE)):
         planned.delete(key)
         volume = state.volumes.get(keys.short_at(key, 1))
         if volume is not None:
-            notes.made(f"volume {volume.name!r} is writable again")
+            notes.remark(f"volume {volume.name!r} is writable again")
 
 
 def _settings(volume: Volume) -> StateSettings:
@@ -71,17 +75,20 @@ def _settings(volume: Volume) -> StateSettings:
 
 
 def raise_counters(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    """Raise the counters above every number in use. Caches may still have deleted slices with higher numbers, so these are
-    skipped too. Slices from a dump have an origin, and do not count."""
+    """Raise the counters above every number in use.
+
+    The slice counter skips APART more numbers, because caches may still hold deleted slices with higher numbers. Slices from a
+    dump have their own origin, and are ignored.
+    """
     slices = [keys.number_at(key) for key, _ in state.pairs(keys.DELETE_QUEUE)]
     for _, value in state.all_chunks():
-        slices.append(max((one.slice for one in extents.decode(value) if not one.slice >> ORIGIN_SHIFT), default=0))
+        slices.append(max((extent.slice for extent in extents.decode(value) if not extent.slice >> ORIGIN_SHIFT), default=0))
     slices += [last for _, value in state.pairs(keys.SLICE_ALLOCATION) for _, last in codec.decode_ranges(value)]
     allocated = [last for _, value in state.pairs(keys.INODE_ALLOCATION) for _, last in codec.decode_ranges(value)]
     saved = [keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)]
     highest = {
         keys.NEXT_INO: max([*state.inodes.number[-1:], *allocated, *saved], default=0),
-        keys.NEXT_SLICE: max((one for one in slices if not one >> ORIGIN_SHIFT), default=0),
+        keys.NEXT_SLICE: max((slice_id for slice_id in slices if not slice_id >> ORIGIN_SHIFT), default=0),
         keys.NEXT_SESSION: max(state.sessions, default=0),
         keys.NEXT_VOLUME: max(state.volumes, default=0),
         keys.NEXT_ACL: max([keys.number_at(key) for key, _ in state.pairs(keys.ACL)], default=0),

@@ -23,9 +23,9 @@ from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 SLOT_BITS: Final = 15
-#: Slot 0 is the live state, and the highest one has the directories `.snapshots`.
+#: Slot 0 is the live state, and the highest slot is reserved for the `.snapshots` directories.
 SLOTS: Final = range(1, (1 << SLOT_BITS) - 1)
-#: In place of a directory: the whole volume.
+#: Used in place of a directory's number to mean the whole volume.
 ANYWHERE: Final = 0
 
 _HEAD: Final = struct.Struct(">BQQQIHQHQ")
@@ -33,44 +33,43 @@ _SPACE: Final = struct.Struct(">BQQ")
 
 
 class Scope(IntEnum):
-    """What a snapshot is for, and so what it leaves out. Sessions can read only those of the scope USER: the others are taken
-    without anybody asking, and would show what was closed or removed since."""
+    """The purpose of a snapshot, which determines what it excludes.
+
+    Sessions can read only USER snapshots. The others are taken automatically, and would expose files that their owners have
+    since restricted or removed.
+    """
 
     USER = 0
     BACKUP = 1
     TASK = 2  # exists while the service reads it
 
 
-#: A snapshot leaves out the inodes that have this among their `marks`, and everything below them.
+#: A snapshot of each scope excludes the inodes whose `marks` include any of these flags, and everything below them.
 LEFT_OUT: Final = {Scope.USER: TRASH, Scope.BACKUP: TRASH | NODUMP, Scope.TASK: 0}
 
 
 class Snapshot(NamedTuple):
-    """A snapshot's record. `path`: of the directory from the volume's root, with a leading "/", when the snapshot was created;
-    empty if unknown. `created_ns`: the time of day, `steady_ns`: the steady time. `period`: of the schedule that created it, or
-    empty. `holds`: names, each of which prevents deletion. `payers`: the directories whose budgets pay for its space. `above`:
-    the directories above it then, as deep as grants reach. `creator`: see `creator_of`. `uid`: the user who has created it;
-    0 for root and for the service."""
+    """The stored record of a snapshot."""
 
     number: int
     volume: int
     directory: int
     name: bytes
     scope: Scope
-    path: bytes
-    created_ns: int
-    steady_ns: int
-    period: str = ""
-    holds: tuple[str, ...] = ()
-    payers: tuple[int, ...] = ()
-    was_mounted: bool = False  # a session has had its root in it
-    above: tuple[int, ...] = ()
-    creator: int = 0
-    uid: int = 0
+    path: bytes  # the directory's absolute path in the volume when the snapshot was created; empty if unknown
+    created_ns: int  # the time of day at its creation
+    steady_ns: int  # the steady time at its creation
+    period: str = ""  # the period of the schedule that created it, if any
+    holds: tuple[str, ...] = ()  # names, each of which prevents deletion
+    payers: tuple[int, ...] = ()  # the directories whose budgets pay for its space
+    was_mounted: bool = False  # whether a session has ever had its root in it
+    above: tuple[int, ...] = ()  # the directory's ancestors at its creation, as deep as grants reach
+    creator: int = 0  # see `creator_of`
+    uid: int = 0  # the user who created it; 0 for root and for the service
 
     @property
     def version(self) -> int:
-        """The snapshot has all changes up to this version."""
+        """The version of the last log entry whose changes the snapshot includes."""
         return self.number >> SLOT_BITS
 
     @property
@@ -79,11 +78,14 @@ class Snapshot(NamedTuple):
 
 
 class Head(NamedTuple):
-    """Sums up the snapshots of one directory. `newest`: a number for each scope, or 0. `version`: of the last change.
-    `hidden`: how many of `total` have another scope than USER.
+    """A summary of the snapshots of one directory.
 
-    The head of ANYWHERE sums up the volume, with all scopes in `newest[0]`. It outlasts the snapshots, to keep `last_slot`.
-    Its `untracked` is the version of the last change that saves no inode, and still calls for a new backup."""
+    `newest` has the number of the newest snapshot of each scope, or 0. `version` is the version at which a snapshot was last
+    created or deleted. `hidden` counts the snapshots in `total` whose scope is not USER.
+
+    The head of ANYWHERE summarizes the volume, with all scopes in `newest[0]`. It outlives the snapshots, to preserve
+    `last_slot`. Its `untracked` is the version of the last change that saved no inode but still requires a new backup.
+    """
 
     newest: tuple[int, ...] = (0, 0, 0)
     total: int = 0
@@ -99,20 +101,25 @@ class Head(NamedTuple):
 
 
 def marks(inode: Inode) -> int:
-    """The flags that count for LEFT_OUT. A file keeps an inherited NODUMP when it is moved out of its directory, perhaps as the
-    final model. So the flag counts only on directories."""
+    """Return the inode's flags that are compared with LEFT_OUT.
+
+    NODUMP counts only on directories, because a file keeps the inherited flag when it is moved elsewhere, as when a training
+    job moves its final model out of a scratch directory.
+    """
     return inode.flags if inode.is_dir else inode.flags & ~NODUMP
 
 
 def creator_of(identity: str) -> int:
-    """The number that stands for an identity and its tokens in place of a directory, so that a head counts their snapshots.
-    No live inode has it. 0 if there is no identity."""
+    """Return the pseudo directory number under which a Head counts the snapshots of an identity and its tokens.
+
+    It never equals the number of a live inode. It is 0 for an empty identity.
+    """
     name = identity.partition("/")[0].encode()
     return 1 << 63 | int.from_bytes(hashlib.blake2b(name, digest_size=7).digest()) if name else 0
 
 
 def creator_of_user(uid: int) -> int:
-    """Like `creator_of`, for a user. 0 for root."""
+    """Return the pseudo directory number under which a Head counts a user's snapshots, or 0 for root."""
     return 3 << 62 | uid if uid else 0
 
 
@@ -128,32 +135,32 @@ def first_number(version: int) -> int:
 # --- values -------------------------------------------------------------------------------------------------------------
 
 
-def encode(one: Snapshot) -> bytes:
-    texts = {"name": one.name.decode("latin-1"), "path": one.path.decode("latin-1")}
-    return codec.MARK + json.dumps(one._asdict() | texts, separators=(",", ":")).encode()
+def encode(snapshot: Snapshot) -> bytes:
+    texts = {"name": snapshot.name.decode("latin-1"), "path": snapshot.path.decode("latin-1")}
+    return codec.MARK + json.dumps(snapshot._asdict() | texts, separators=(",", ":")).encode()
 
 
 @lru_cache(256)
 def decode(value: bytes) -> Snapshot:
     try:
-        one = Snapshot(**json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
+        snapshot = Snapshot(**json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
         numbers = (
-            one.number,
-            one.volume,
-            one.directory,
-            one.created_ns,
-            one.steady_ns,
-            one.creator,
-            one.uid,
-            *one.payers,
-            *one.above,
+            snapshot.number,
+            snapshot.volume,
+            snapshot.directory,
+            snapshot.created_ns,
+            snapshot.steady_ns,
+            snapshot.creator,
+            snapshot.uid,
+            *snapshot.payers,
+            *snapshot.above,
         )
-        texts: tuple[object, ...] = (one.name, one.path, one.period, *one.holds)
+        texts: tuple[object, ...] = (snapshot.name, snapshot.path, snapshot.period, *snapshot.holds)
         if any(type(number) is not int for number in numbers) or any(type(text) is not str for text in texts):
             raise TypeError("a field has the wrong type")
         name, path = (str(text).encode("latin-1") for text in texts[:2])
-        holds, payers, above = tuple(one.holds), tuple(one.payers), tuple(one.above)
-        return one._replace(name=name, path=path, scope=Scope(one.scope), holds=holds, payers=payers, above=above)
+        holds, payers, above = tuple(snapshot.holds), tuple(snapshot.payers), tuple(snapshot.above)
+        return snapshot._replace(name=name, path=path, scope=Scope(snapshot.scope), holds=holds, payers=payers, above=above)
     except (ValueError, TypeError) as error:
         raise CorruptState(f"not the record of a snapshot: {error}") from error
 
@@ -166,8 +173,8 @@ def decode_head(value: bytes) -> Head:
     return Head(fields[1:4], *fields[4:])
 
 
-def encode_head(one: Head) -> bytes:
-    return _HEAD.pack(codec.VERSION, *one.newest, *one[1:])
+def encode_head(summary: Head) -> bytes:
+    return _HEAD.pack(codec.VERSION, *summary.newest, *summary[1:])
 
 
 def encode_space(space: Usage) -> bytes:
@@ -196,14 +203,14 @@ def head(txn: ReadTxn, volume: int, directory: int) -> Head:
 def in_slot(txn: ReadTxn, volume: int, slot: int) -> Snapshot | None:
     """The snapshot that has this slot. None if there is none, or it was deleted."""
     value = txn.get(keys.snapshot(volume, slot))
-    one = None if value is None else decode(value)
-    return None if one is None or is_deleted(txn, one) else one
+    snapshot = None if value is None else decode(value)
+    return None if snapshot is None or is_deleted(txn, snapshot) else snapshot
 
 
 def by_number(txn: ReadTxn, volume: int, number: int) -> Snapshot | None:
     """The snapshot with this number; None if there is none, or it was deleted."""
-    one = in_slot(txn, volume, slot_of(number))
-    return one if one is not None and one.number == number else None
+    snapshot = in_slot(txn, volume, slot_of(number))
+    return snapshot if snapshot is not None and snapshot.number == number else None
 
 
 def by_name(txn: ReadTxn, volume: int, directory: int, name: bytes) -> Snapshot | None:
@@ -214,32 +221,32 @@ def by_name(txn: ReadTxn, volume: int, directory: int, name: bytes) -> Snapshot 
 def known(txn: ReadTxn, volume: int, number: int) -> Snapshot:
     """A snapshot that the state refers to, deleted or not. Raises CorruptState if it is missing."""
     value = txn.get(keys.snapshot(volume, slot_of(number)))
-    if value is None or (one := decode(value)).number != number:
+    if value is None or (snapshot := decode(value)).number != number:
         raise CorruptState(f"snapshot {number} is referenced but missing")
-    return one
+    return snapshot
 
 
-def is_deleted(txn: ReadTxn, one: Snapshot) -> bool:
-    """Whether a snapshot is deleted. It keeps its record and its slot until removal.py has dealt with its versions."""
-    return txn.get(keys.deleted_snapshot(one.volume, one.number)) is not None
+def is_deleted(txn: ReadTxn, snapshot: Snapshot) -> bool:
+    """Whether a snapshot is deleted. It keeps its record and its slot until removal.py has processed its versions."""
+    return txn.get(keys.deleted_snapshot(snapshot.volume, snapshot.number)) is not None
 
 
 def numbers(
     txn: ReadTxn, volume: int, directory: int = ANYWHERE, scope: int = 0, last: int = keys.U64_MAX - 1
 ) -> Iterator[int]:
-    """The snapshots of one scope of a directory up to the number `last`, the newest first. ANYWHERE has those of all scopes."""
+    """Yield the numbers up to `last` of a directory's snapshots in one scope, newest first. ANYWHERE lists all scopes."""
     ages = txn.scan(keys.snapshot_ages(volume, directory, scope), keys.snapshot_age(volume, directory, scope, last + 1))
     return (keys.U64_MAX - keys.number_at(key, len(key) - 8) for key, _ in ages)
 
 
 def of_directory(txn: ReadTxn, volume: int, directory: int) -> list[Snapshot]:
     """All snapshots of a directory, the oldest first."""
-    found = sorted([number for scope in Scope for number in numbers(txn, volume, directory, scope)])
-    return [known(txn, volume, number) for number in found]
+    all_numbers = sorted([number for scope in Scope for number in numbers(txn, volume, directory, scope)])
+    return [known(txn, volume, number) for number in all_numbers]
 
 
 def space(txn: ReadTxn, volume: int, number: int) -> Usage:
-    """The data and the inodes that are saved under this snapshot. Older ones may need some of them too."""
+    """Return the bytes and inodes that are saved under this snapshot. Older snapshots may share some of them."""
     value = txn.get(keys.snapshot_space(volume, number))
     return budgets.NOTHING if value is None else decode_space(value)
 
@@ -252,62 +259,68 @@ def saved_inodes(txn: ReadTxn, volume: int) -> int:
 # --- writing ------------------------------------------------------------------------------------------------------------
 
 
-def store(txn: WriteTxn, one: Snapshot) -> None:
-    txn.put(keys.snapshot(one.volume, one.slot), encode(one))
+def store(txn: WriteTxn, snapshot: Snapshot) -> None:
+    txn.put(keys.snapshot(snapshot.volume, snapshot.slot), encode(snapshot))
 
 
-def add(txn: WriteTxn, one: Snapshot) -> None:
-    is_hidden = one.scope is not Scope.USER
-    store(txn, one)
-    txn.put(keys.snapshot_name(one.volume, one.directory, one.name), codec.encode_counter(one.number))
-    for directory, scope in indexes(one):
-        txn.put(keys.snapshot_age(one.volume, directory, scope, one.number), codec.MARK)
-        before = head(txn, one.volume, directory)
-        last_slot = before.last_slot if is_hidden else one.slot  # no mount reads a hidden one, so its slot is reused at once
-        after = Head(before.newest, before.total + 1, last_slot, one.version, before.hidden + is_hidden, before.untracked)
-        _store_head(txn, one.volume, directory, scope, after)
+def add(txn: WriteTxn, snapshot: Snapshot) -> None:
+    is_hidden = snapshot.scope is not Scope.USER
+    store(txn, snapshot)
+    txn.put(keys.snapshot_name(snapshot.volume, snapshot.directory, snapshot.name), codec.encode_counter(snapshot.number))
+    for directory, scope in indexes(snapshot):
+        txn.put(keys.snapshot_age(snapshot.volume, directory, scope, snapshot.number), codec.MARK)
+        before = head(txn, snapshot.volume, directory)
+        # Mounts never read a hidden snapshot, so its slot can be reused at once.
+        last_slot = before.last_slot if is_hidden else snapshot.slot
+        after = Head(before.newest, before.total + 1, last_slot, snapshot.version, before.hidden + is_hidden, before.untracked)
+        _store_head(txn, snapshot.volume, directory, scope, after)
 
 
-def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
+def delete(txn: WriteTxn, snapshot: Snapshot, version: int) -> None:
     """Make the snapshot invisible, and leave its versions to removal.py."""
-    txn.delete(keys.snapshot_name(one.volume, one.directory, one.name))
-    txn.put(keys.deleted_snapshot(one.volume, one.number), codec.MARK)
-    for directory, scope in indexes(one):
-        txn.delete(keys.snapshot_age(one.volume, directory, scope, one.number))
-        before = head(txn, one.volume, directory)
-        after = before._replace(total=before.total - 1, version=version, hidden=before.hidden - (one.scope is not Scope.USER))
-        _store_head(txn, one.volume, directory, scope, after)
+    txn.delete(keys.snapshot_name(snapshot.volume, snapshot.directory, snapshot.name))
+    txn.put(keys.deleted_snapshot(snapshot.volume, snapshot.number), codec.MARK)
+    for directory, scope in indexes(snapshot):
+        txn.delete(keys.snapshot_age(snapshot.volume, directory, scope, snapshot.number))
+        before = head(txn, snapshot.volume, directory)
+        after = before._replace(
+            total=before.total - 1, version=version, hidden=before.hidden - (snapshot.scope is not Scope.USER)
+        )
+        _store_head(txn, snapshot.volume, directory, scope, after)
 
 
 def note_untracked(txn: WriteTxn, volume: int, version: int) -> None:
-    """Record a change of this version that saves no inode, so that the volume gets its next backup."""
+    """Record that the volume changed at `version` without saving an inode, so that its next backup is not skipped."""
     if (before := head(txn, volume, ANYWHERE)).total:
         txn.put(keys.snapshot_head(volume, ANYWHERE), encode_head(before._replace(untracked=version)))
 
 
-def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
-    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, the whole volume's, and those
-    of the identity and the user that have created it."""
-    usual = (one.directory, one.scope), (ANYWHERE, 0)
-    return (*usual, *[(creator, 0) for creator in (one.creator, creator_of_user(one.uid)) if creator])
+def indexes(snapshot: Snapshot) -> tuple[tuple[int, int], ...]:
+    """Return the (directory, scope) pairs under which a snapshot is listed by age and counted in a Head.
+
+    There is one each for its directory, the whole volume, and the identity and the user that created it.
+    """
+    common = (snapshot.directory, snapshot.scope), (ANYWHERE, 0)
+    return (*common, *[(creator, 0) for creator in (snapshot.creator, creator_of_user(snapshot.uid)) if creator])
 
 
-def _store_head(txn: WriteTxn, volume: int, directory: int, scope: int, changed: Head) -> None:
-    newest = [*changed.newest]
+def _store_head(txn: WriteTxn, volume: int, directory: int, scope: int, new_head: Head) -> None:
+    newest = [*new_head.newest]
     newest[scope] = next(numbers(txn, volume, directory, scope), 0)
-    if changed.total or directory == ANYWHERE:
-        txn.put(keys.snapshot_head(volume, directory), encode_head(changed._replace(newest=tuple(newest))))
+    if new_head.total or directory == ANYWHERE:
+        txn.put(keys.snapshot_head(volume, directory), encode_head(new_head._replace(newest=tuple(newest))))
     else:
         txn.delete(keys.snapshot_head(volume, directory))
 
 
-def charge(txn: WriteTxn, volume: int, number: int, more: Usage, sign: int = 1) -> None:
+def charge(txn: WriteTxn, volume: int, number: int, delta: Usage, sign: int = 1) -> None:
     """Add to the space of a snapshot, and to the budgets that pay for it."""
-    if more == budgets.NOTHING:
+    if delta == budgets.NOTHING:
         return
-    key, total = keys.snapshot_space(volume, number), budgets.plus(space(txn, volume, number), more, sign)
+    key = keys.snapshot_space(volume, number)
+    total = budgets.plus(space(txn, volume, number), delta, sign)
     if total == budgets.NOTHING:
         txn.delete(key)
     else:
         txn.put(key, encode_space(total))
-    budgets.charge(txn, volume, [keys.tree(payer) for payer in known(txn, volume, number).payers], more, sign)
+    budgets.charge(txn, volume, [keys.tree(payer) for payer in known(txn, volume, number).payers], delta, sign)

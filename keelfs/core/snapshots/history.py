@@ -1,8 +1,8 @@
 """The history of an inode: which snapshots contain it, and the saved versions of its keys.
 
 A version is saved under the number of the newest snapshot that needs it. Snapshot S reads the version with the lowest number
-from S on, or else the live key. An inode has a history record exactly while one of its keys has a saved version, and the inode
-itself is always saved first.
+that is at least S, or else the live key. An inode has a history record exactly while one of its keys has a saved version, and
+the inode itself is always saved first.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: The kinds of keys that snapshots keep. Each begins with the number of its inode.
 KINDS: Final = keys.INODE + keys.DENTRY + keys.LISTING + keys.CHUNK + keys.XATTR + keys.SYMLINK + keys.LINK + keys.TREE
 ENTRIES: Final = keys.DENTRY + keys.LISTING
-#: More spans are replaced by one of ANYWHERE. That keeps too much, but never too little.
+#: Beyond this limit, the spans are merged into a single span of ANYWHERE. That may retain too much, but never too little.
 SPANS_MAX: Final = 32
 
 _HISTORY: Final = struct.Struct(">BIQQ")
@@ -39,14 +39,17 @@ class Span(NamedTuple):
     first: int
     last: int
 
-    def has(self, one: catalog.Snapshot) -> bool:
-        return self.first <= one.number <= self.last and (self.directory, self.scope) in catalog.indexes(one)
+    def has(self, snapshot: catalog.Snapshot) -> bool:
+        return self.first <= snapshot.number <= self.last and (self.directory, self.scope) in catalog.indexes(snapshot)
 
 
 class History(NamedTuple):
-    """Which snapshots contain an inode. `spans`: the snapshots up to `newest` that contain the inode. `horizon`: a directory's
-    next cookie in `newest`. An entry's cookie is its position in listings, and a new entry gets a higher one than all before.
-    So no snapshot has the entries from the horizon on, and their coming and going needs no saved versions."""
+    """The record of which snapshots contain an inode.
+
+    `spans` lists these snapshots, up to the number `newest`. For a directory, `horizon` is its next cookie as of `newest`. Each
+    new entry gets a higher cookie than all earlier ones. So entries with cookies at or above the horizon are in no snapshot,
+    and can be created and removed without saving versions.
+    """
 
     volume: int
     newest: int
@@ -60,7 +63,7 @@ class History(NamedTuple):
 
 
 class SavedVersion(NamedTuple):
-    """A version of a key. `value` None: the key did not exist."""
+    """An old value of a key. `value` is None if the key did not exist."""
 
     volume: int
     value: bytes | None
@@ -69,8 +72,8 @@ class SavedVersion(NamedTuple):
 # --- values -------------------------------------------------------------------------------------------------------------
 
 
-def encode(one: History) -> bytes:
-    return _HISTORY.pack(codec.VERSION, *one[:3]) + b"".join([_SPAN.pack(*span) for span in one.spans])
+def encode(history: History) -> bytes:
+    return _HISTORY.pack(codec.VERSION, *history[:3]) + b"".join([_SPAN.pack(*span) for span in history.spans])
 
 
 @lru_cache(1024)
@@ -86,8 +89,8 @@ def newest_of(value: bytes) -> int:
     return int(_HISTORY.unpack_from(value)[2]) if len(value) > _HISTORY.size else decode(value).newest
 
 
-def encode_saved(one: SavedVersion) -> bytes:
-    return _SAVED.pack(codec.VERSION, one.volume, one.value is not None) + (one.value or b"")
+def encode_saved(version: SavedVersion) -> bytes:
+    return _SAVED.pack(codec.VERSION, version.volume, version.value is not None) + (version.value or b"")
 
 
 def decode_saved(value: bytes) -> SavedVersion:
@@ -105,7 +108,7 @@ def saved_value(value: bytes) -> bytes | None:
 
 
 def chunk_of(key: bytes, value: bytes) -> bytes | None:
-    """The extents, if this pair of the state owns slices: a live chunk, or the saved version of one that existed."""
+    """Return the encoded extents if the key is a live chunk or the saved version of one, and otherwise None."""
     if key[:1] == keys.CHUNK:
         return value
     return saved_value(value) if key[:1] == keys.VERSION and key[9:10] == keys.CHUNK else None
@@ -117,9 +120,9 @@ def cookie_of(key: bytes, value: bytes) -> int:
 
 
 def weight(key: bytes, value: bytes | None) -> Usage:
-    """What a version is charged. As with clones, a chunk counts in full even if it shares slices with the live file."""
+    """Return the usage charged for a saved version. As with clones, a chunk counts in full even if it shares its slices."""
     if value is not None and key[:1] == keys.CHUNK:
-        return Usage(sum([one.length for one in extents.decode(value) if one.slice != ZEROS]), 0)
+        return Usage(sum([extent.length for extent in extents.decode(value) if extent.slice != ZEROS]), 0)
     return Usage(len(value or b"") if key[:1] == keys.XATTR else 0, int(key[:1] == keys.INODE))
 
 
@@ -132,52 +135,60 @@ def find(txn: ReadTxn, ino: int) -> History | None:
 
 
 def find_version(txn: ReadTxn, key: bytes, number: int) -> tuple[bytes, bytes] | None:
-    """The pair of the state with the version of a key that this snapshot reads. None: it reads the live key."""
-    # Try a read first: a search takes five times as long. Not for directory entries, most of which have no version.
-    if key[0] not in ENTRIES and (value := txn.get(own := keys.version(key, number))) is not None:
-        return own, value
+    """Return the stored (key, value) of the saved version that snapshot `number` reads, or None if it reads the live key."""
+    # Try a point lookup first, because a scan takes five times as long. Skip it for directory entries, most of which have no
+    # saved version.
+    if key[0] not in ENTRIES:
+        version_key = keys.version(key, number)
+        if (value := txn.get(version_key)) is not None:
+            return version_key, value
     after = keys.version(key, number - 1)
     return next(txn.scan(after[:-8], after), None)
 
 
 def version_for(txn: ReadTxn, key: bytes, number: int) -> tuple[int, SavedVersion] | None:
     """The decoded version of a key that a snapshot reads, with the number under which it is saved; None if there is none."""
-    found = find_version(txn, key, number)
-    return None if found is None else (keys.of_version(found[0])[1], decode_saved(found[1]))
+    pair = find_version(txn, key, number)
+    return None if pair is None else (keys.of_version(pair[0])[1], decode_saved(pair[1]))
 
 
 def changes(txn: ReadTxn, volume: int, prefix: bytes, after: bytes = b"") -> Iterator[bytes]:
-    """The keys of a list of changes (`note_change`). A volume from another Raft group may have a snapshot with the same number,
-    whose keys lie between them."""
-    own = codec.encode_count(volume)
-    return (key for key, value in txn.scan(prefix, after) if value == own)
+    """Yield the keys in a snapshot's list of changes (see `note_change`).
+
+    They are filtered by volume, because a volume that came from another Raft group may have a snapshot with the same number.
+    """
+    encoded_volume = codec.encode_count(volume)
+    return (key for key, value in txn.scan(prefix, after) if value == encoded_volume)
 
 
 def newest_in(txn: ReadTxn, volume: int, span: Span) -> int:
     """The newest snapshot of a span that still exists, or 0."""
-    found = next(catalog.numbers(txn, volume, span.directory, span.scope, span.last), 0)
-    return found if found >= span.first else 0
+    newest = next(catalog.numbers(txn, volume, span.directory, span.scope, span.last), 0)
+    return newest if newest >= span.first else 0
 
 
 def joined(txn: ReadTxn, volume: int, spans: Iterable[Span]) -> tuple[Span, ...]:
-    """The same snapshots in as few spans as possible, and in at most SPANS_MAX."""
-    found: list[Span] = []
+    """Merge spans into as few as possible. If more than SPANS_MAX remain, return a single span of ANYWHERE that covers them."""
+    merged: list[Span] = []
     for span in sorted(set(spans)):
-        before = found[-1] if found and found[-1][:2] == span[:2] else None
-        if before is None or newest_in(txn, volume, span._replace(first=before.last + 1, last=span.first - 1)):
-            found.append(span)
+        previous = merged[-1] if merged and merged[-1][:2] == span[:2] else None
+        if previous is None or newest_in(txn, volume, span._replace(first=previous.last + 1, last=span.first - 1)):
+            merged.append(span)
         else:
-            found[-1] = before._replace(last=max(before.last, span.last))
-    if len(found) > SPANS_MAX:
-        return (Span(ANYWHERE, 0, min([one.first for one in found]), max([one.last for one in found])),)
-    return tuple(found)
+            merged[-1] = previous._replace(last=max(previous.last, span.last))
+    if len(merged) > SPANS_MAX:
+        return (Span(ANYWHERE, 0, min([span.first for span in merged]), max([span.last for span in merged])),)
+    return tuple(merged)
 
 
 # --- writing ------------------------------------------------------------------------------------------------------------
 
 
 def store(txn: WriteTxn, ino: int, old: History | None, new: History | None) -> None:
-    """Replace or delete a history. Vague ones are listed, because no snapshot may know that their inodes have changed."""
+    """Replace or delete an inode's history.
+
+    Vague histories also go into a separate list, because their inodes may be missing from the snapshots' own lists of changes.
+    """
     if new is None:
         txn.delete(keys.history(ino))
     else:
@@ -194,6 +205,6 @@ def note_change(txn: WriteTxn, volume: int, key: bytes, number: int) -> None:
 
 
 def save(txn: WriteTxn, key: bytes, number: int, version: SavedVersion) -> None:
-    """Save a version of a key. The caller charges the snapshot, and gives the version its slices and ACLs."""
+    """Save a version of a key. The caller charges the snapshot, and takes references to its slices and ACLs."""
     txn.put(keys.version(key, number), encode_saved(version))
     note_change(txn, version.volume, key, number)

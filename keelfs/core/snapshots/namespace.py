@@ -1,8 +1,8 @@
 """The live state with the snapshots of users in it, as `DIRECTORY/.snapshots/NAME`: a ReadTxn for queries, guards and clones.
 
-An inode of a snapshot has a number of its own, with the snapshot's slot in the upper bits. So clients treat it as any other
-inode, programs tell a file from its old version, and no table has to survive a takeover. Operations cannot reach these numbers,
-because they read the plain state.
+An inode in a snapshot has a number of its own, with the snapshot's slot in the upper bits. So clients treat it like any other
+inode, programs can distinguish a file from its old version, and no mapping table has to survive a takeover. Operations cannot
+reach these numbers, because they read the plain state.
 
 `.snapshots` can be looked up while the directory has a snapshot, but is not listed. A real entry of that name hides it.
 """
@@ -27,10 +27,10 @@ from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
 
 NAME: Final = b".snapshots"
-#: The slot of the directories `.snapshots`. The rest of such a number is the directory that has the snapshots.
-_LIST: Final = SLOTS.stop
+#: The slot of the `.snapshots` directories. The lower bits of their inode numbers are the number of the parent directory.
+_LIST_SLOT: Final = SLOTS.stop
 _LIVE: Final = bytes(2)
-_REMEMBERED_MAX: Final = 8192
+_CACHED_VIEWS_MAX: Final = 8192
 
 
 def number_in(slot: int, ino: int) -> Ino:
@@ -40,7 +40,7 @@ def number_in(slot: int, ino: int) -> Ino:
 
 def list_of(directory: int) -> Ino:
     """The number of a directory's `.snapshots`."""
-    return number_in(_LIST, directory)
+    return number_in(_LIST_SLOT, directory)
 
 
 def root_of(snapshot: Snapshot) -> Ino:
@@ -49,11 +49,11 @@ def root_of(snapshot: Snapshot) -> Ino:
 
 def is_list(ino: int) -> bool:
     """Whether this is the number of a `.snapshots`."""
-    return ino >> INO_BITS == _LIST
+    return ino >> INO_BITS == _LIST_SLOT
 
 
 def spelled_out(name: bytes) -> tuple[bytes, ...]:
-    """The three names for which `DIRECTORY@NAME` stands in a URL. Empty for a name of another form."""
+    """Expand the URL shorthand `DIRECTORY@NAME` to (DIRECTORY, ".snapshots", NAME). Return () for any other name."""
     directory, _, snapshot = name.rpartition(b"@")
     return () if {directory, snapshot} & {b"", b".", b".."} else (directory, NAME, snapshot)
 
@@ -63,24 +63,30 @@ def has_list(txn: ReadTxn, directory: Inode | None) -> bool:
     return directory is not None and directory.nlink > 0 and catalog.head(txn, directory.volume, directory.ino).shown > 0
 
 
-def entries_of(txn: ReadTxn, one: Snapshot, directory: Inode | None) -> Arrivals:
-    """The entries that come and go with a snapshot, for the caches of mounts. Call it while the catalog lacks the snapshot."""
-    if one.scope is not Scope.USER:
+def entries_of(txn: ReadTxn, snapshot: Snapshot, directory: Inode | None) -> Arrivals:
+    """Return the entries that appear or disappear with a snapshot, so that the caches of mounts can be invalidated.
+
+    Call this before the snapshot is added to the catalog, or after it is deleted.
+    """
+    if snapshot.scope is not Scope.USER:
         return ()
-    listing = _list_inode(txn, one.volume, one.directory)
-    return (listing, one.name), *([] if directory is None or has_list(txn, directory) else [(directory, NAME)])
+    listing = _list_inode(txn, snapshot.volume, snapshot.directory)
+    if directory is None or has_list(txn, directory):
+        return ((listing, snapshot.name),)
+    return (listing, snapshot.name), (directory, NAME)
 
 
 class WithSnapshots:
-    """The live state plus `.snapshots`. Valid however `txn` changes between two calls; for one thread at a time."""
+    """The live state plus `.snapshots`. It stays valid if `txn` changes between calls. Not thread-safe."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
         self._get = txn.get
-        self._views: dict[int, SnapshotView] = {}  # by the numbers of inodes that were found in a snapshot
+        self._views: dict[int, SnapshotView] = {}  # inode number -> the view of the snapshot that contains it
 
     def get(self, key: bytes, /) -> bytes | None:
-        # A key of an inode is a kind (1 byte), its number (8, of which the first 2 are the slot), and a rest, such as a name.
+        # An inode's keys consist of the kind (1 byte), the inode number (8 bytes, of which the first 2 are the slot), and a
+        # suffix such as a name.
         if key[1:3] == _LIVE or key[0] not in history.KINDS:
             value = self._get(key)
             return self._entry_of_list(key) if value is None and key[9:] == NAME else value
@@ -89,37 +95,40 @@ class WithSnapshots:
         if view is None or not view.exists():
             if (value := self._get(key)) is not None:  # see `may_be_live`
                 return value
-            if number >> INO_BITS == _LIST:
+            if number >> INO_BITS == _LIST_SLOT:
                 return self._in_list(split(number)[1], key)
             if (view := self.view_of(number)) is None:
                 return None
         value = view.get(_renumbered(key, _LIVE))
-        return None if value is None else self._shown(view, number, key[:1], value)
+        return None if value is None else self._renumber_value(view, number, key[:1], value)
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         if prefix[1:3] == _LIVE or prefix[0] not in history.KINDS or len(prefix) < len(keys.inode(0)):
             return self._txn.scan(prefix, after)
-        slot, ino = split(number := keys.number_at(prefix))
-        if slot == _LIST:
+        number = keys.number_at(prefix)
+        slot, ino = split(number)
+        if slot == _LIST_SLOT:
             return iter([pair for pair in self._listing(ino) if pair[0].startswith(prefix) and pair[0] > after])
         if (view := self.view_of(number)) is None:
             return self._txn.scan(prefix, after)
         pairs = view.scan(_renumbered(prefix, _LIVE), _renumbered(after, _LIVE) if after else b"")
         kind, upper = prefix[:1], prefix[1:3]
-        return ((_renumbered(key, upper), self._shown(view, number, kind, value)) for key, value in pairs)
+        return ((_renumbered(key, upper), self._renumber_value(view, number, kind, value)) for key, value in pairs)
 
     def names(self, number: int, after: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The names of a directory that are greater than `after`, with their entries. Each step takes a bounded time, and may
-        yield an empty entry for a name that the directory lacks."""
+        """Yield (name, encoded entry) for the names of a directory that sort after `after`.
+
+        To bound the time of each step, this may also yield names that are not in the directory, with an empty entry.
+        """
         slot, ino = split(number)
-        if slot == _LIST and (directory := self._live(ino)) is not None:
+        if slot == _LIST_SLOT and (directory := self._live(ino)) is not None:
             prefix = keys.snapshot_name(directory.volume, ino, b"")
             names = (key[len(prefix) :] for key, _ in self._txn.scan(prefix, prefix + after))
             return ((name, self._in_list(ino, keys.dentry(number, name)) or b"") for name in names)
         if not slot or (view := self.view_of(number)) is None:
             return ((key[9:], value) for key, value in self._txn.scan(keys.dentries(number), keys.dentry(number, after)))
         pairs = view.dentries(ino, keys.dentry(ino, after))
-        return ((key[9:], value and self._shown(view, number, keys.DENTRY, value)) for key, value in pairs)
+        return ((key[9:], value and self._renumber_value(view, number, keys.DENTRY, value)) for key, value in pairs)
 
     def may_be_live(self, ino: int) -> bool:
         """Like `is_live`, but also true for a live inode above INO_BITS. Restores and promotions can skip that far."""
@@ -132,49 +141,59 @@ class WithSnapshots:
     # --- inside a snapshot ----------------------------------------------------------------------------------------------
 
     def view_of(self, number: int) -> SnapshotView | None:
-        """The snapshot that an inode belongs to, if it still exists. A directory must be inside it. Whether a file is inside
-        is left to the guard while the file has not changed: a session without a guard may read all live files anyway."""
+        """Return the view of the snapshot that an inode number belongs to, or None if there is no such snapshot.
+
+        For a directory, this verifies that the snapshot contains it. For an unchanged file, that check is left to the guard: a
+        session without a guard may read all live files anyway.
+        """
         view = self._views.get(number)
         if view is not None and view.exists():
             return view
         slot, ino = split(number)
-        past = history.find(self._txn, ino)
-        owner = past or self._live(ino)
-        snapshot = catalog.in_slot(self._txn, owner.volume, slot) if owner is not None and slot in SLOTS else None
+        inode_history = history.find(self._txn, ino)
+        record = inode_history or self._live(ino)
+        snapshot = catalog.in_slot(self._txn, record.volume, slot) if record is not None and slot in SLOTS else None
         if snapshot is None or snapshot.scope is not Scope.USER:
             return None
-        if past is not None and past.newest >= snapshot.number and not any(span.has(snapshot) for span in past.spans):
+        if (
+            inode_history is not None
+            and inode_history.newest >= snapshot.number
+            and not any(span.has(snapshot) for span in inode_history.spans)
+        ):
             return None  # the view would read a version that was saved for another snapshot, such as a backup's
         view = SnapshotView(self._txn, snapshot)
         inode = view.inode(ino)
-        passed = None if inode is None else self._ancestors(view, inode) if inode.is_dir else [ino]
-        if passed is None:
+        if inode is None:
             return None
-        for one in passed:
-            self._remember(number_in(slot, one), view)
+        members = self._ancestors(view, inode) if inode.is_dir else [ino]
+        if members is None:
+            return None
+        for member in members:
+            self._remember(number_in(slot, member), view)
         return view
 
     def _remember(self, number: int, view: SnapshotView) -> None:
-        if len(self._views) >= _REMEMBERED_MAX:
+        if len(self._views) >= _CACHED_VIEWS_MAX:
             self._views.clear()
         self._views[number] = view
 
     def _ancestors(self, view: SnapshotView, start: Inode) -> list[int] | None:
         """The directories from `start` up to one that is known to be in the snapshot. None if `start` is outside it."""
-        snapshot, passed = view.snapshot, list[int]()
+        snapshot = view.snapshot
+        path: list[int] = []
         inode: Inode | None = start
         while inode is not None:
-            passed.append(inode.ino)
-            known = self._views.get(number_in(snapshot.slot, inode.ino))
-            if inode.ino == snapshot.directory or (known is not None and known.snapshot.number == snapshot.number):
-                return passed
-            if len(passed) not in ancestors.LEVELS:
+            path.append(inode.ino)
+            cached_view = self._views.get(number_in(snapshot.slot, inode.ino))
+            if inode.ino == snapshot.directory or (cached_view is not None and cached_view.snapshot.number == snapshot.number):
+                return path
+            if len(path) not in ancestors.LEVELS:
                 raise CorruptState(f"directory {inode.ino} is its own ancestor")
             inode = None if inode.flags & catalog.LEFT_OUT[snapshot.scope] else view.inode(inode.parent)
         return None
 
-    def _shown(self, view: SnapshotView, number: int, kind: bytes, value: bytes) -> bytes:
-        """The value of a key of the inode `number`, with the inode numbers that it has here."""
+    def _renumber_value(self, view: SnapshotView, number: int, kind: bytes, value: bytes) -> bytes:
+        """Translate the inode numbers in a value of the inode `number` into the snapshot's numbering."""
         upper = number >> INO_BITS << INO_BITS
         ino = number - upper
         if kind == keys.INODE:
@@ -186,7 +205,7 @@ class WithSnapshots:
             child = upper | codec.entry_ino(value)
             self._remember(child, view)  # the caller asks for it next
             return codec.with_entry_ino(value, child)
-        if kind == keys.TREE:  # without limits: neither its old quota nor those above it apply
+        if kind == keys.TREE:  # drop the limits: neither its old quota nor those of its ancestors apply
             account = codec.decode_account(value)
             parent = 0 if ino == view.snapshot.directory else upper | account.parent
             return codec.encode_usage(parent, account.bytes, account.files, account.dirs, account.height)
@@ -210,18 +229,21 @@ class WithSnapshots:
             return codec.encode_inode(_list_inode(self._txn, directory.volume, ino))
         if key[:1] == keys.TREE:
             return codec.encode_usage(0, 0, 0, 0, 0)
-        one = catalog.by_name(self._txn, directory.volume, ino, key[9:]) if key[:1] == keys.DENTRY else None
-        if one is None or one.scope is not Scope.USER:
+        snapshot = catalog.by_name(self._txn, directory.volume, ino, key[9:]) if key[:1] == keys.DENTRY else None
+        if snapshot is None or snapshot.scope is not Scope.USER:
             return None
-        return codec.encode_dentry(root_of(one), DIRECTORY_TYPE, one.number)
+        return codec.encode_dentry(root_of(snapshot), DIRECTORY_TYPE, snapshot.number)
 
     def _listing(self, ino: int) -> list[tuple[bytes, bytes]]:
         directory = self._live(ino)
-        found = catalog.of_directory(self._txn, directory.volume, ino) if directory is not None else []
+        snapshots = catalog.of_directory(self._txn, directory.volume, ino) if directory is not None else []
         return [
-            (keys.listing(list_of(ino), one.number), codec.encode_listing(root_of(one), DIRECTORY_TYPE, one.name))
-            for one in found
-            if one.scope is Scope.USER
+            (
+                keys.listing(list_of(ino), snapshot.number),
+                codec.encode_listing(root_of(snapshot), DIRECTORY_TYPE, snapshot.name),
+            )
+            for snapshot in snapshots
+            if snapshot.scope is Scope.USER
         ]
 
 
@@ -235,6 +257,6 @@ def _list_inode(txn: ReadTxn, volume: int, directory: int) -> Inode:
 
 
 def _renumbered(key: bytes, upper: bytes) -> bytes:
-    """A key of an inode, or the beginning of one, for the same inode in the slot with these two bytes."""
+    """Return an inode's key, or key prefix, with the two slot bytes of its inode numbers replaced by `upper`."""
     kind = key[:1]
     return kind + upper + (key[3:9] + upper + key[11:] if kind == keys.LINK and key[9:] else key[3:])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-#: Live inodes have lower numbers than 2 to this power.
+#: The numbers of live inodes fit into this many bits.
 INO_BITS: Final = 48
 
 
@@ -14,5 +14,5 @@ def is_live(ino: int) -> bool:
 
 
 def split(ino: int) -> tuple[int, int]:
-    """The slot of a number, and the number that the inode has or had in the live state."""
+    """Split an inode number into its slot and the number that the inode has or had in the live state."""
     return divmod(ino, 1 << INO_BITS)

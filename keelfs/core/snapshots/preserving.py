@@ -1,12 +1,12 @@
 """Saves the value of a key at its first change after a snapshot that contains its inode.
 
-Operations know nothing of this. They write through a Preserver, which remembers the values that they replace. After each
-operation it saves those that a snapshot needs. A saved chunk owns its slices and a saved inode its ACLs, as a clone's do; what
-the operation has just freed is taken back.
+Operations are unaware of this. They write through a Preserver, which remembers the values that they replace. After each
+operation it saves the values that a snapshot needs. A saved chunk owns its slices and a saved inode its ACLs, as in a clone.
+Any of these that the operation has just freed are restored.
 
-An inode is in the snapshots of the directories above it that were created since its last change. Each change of its names is a
-change of the inode, and records the snapshots up to then in its history. So a file that was moved, linked or removed stays in
-exactly the snapshots that it had, and one that is younger than all snapshots costs no walk.
+An inode belongs to the snapshots of its ancestors that were created since its last change. Every change of its names also
+changes the inode, which records the snapshots so far in its history. So a file that was moved, linked or removed stays in
+exactly the snapshots that contained it, and a file newer than all snapshots needs no walk up the tree.
 
 One operation can change thousands of keys: the account of each directory above it, or the chunks of a file. So saving is a
 generator, which yields after each directory and key that took work. The caller may pause there (machine.steps).
@@ -33,19 +33,20 @@ from keelfs.core.write_buffer import merge
 #: One log entry visits at most _REACH directories, and _PARENTS_MAX parents of a file. Beyond that, the history becomes vague.
 _REACH: Final = 2 * ancestors.REACH
 _PARENTS_MAX: Final = 64
-#: After so many notes in one log entry, the histories of further directories become vague too, because all writes of an entry
-#: are committed in one step.
+#: Once a log entry has recorded this many changes of directories, the histories of further directories become vague. This
+#: bounds the entry's writes, which are committed in one step.
 _NOTES_MAX: Final = 4096
 _SLOWDOWN: Final = 5
-#: Besides the keys of inodes: what saved versions own, and the histories, which the removal of a snapshot changes.
+#: The kinds of keys whose old values are remembered: the keys of inodes, the data that saved versions own, and histories, which
+#: the removal of a snapshot changes.
 _WATCHED: Final = history.KINDS + keys.INLINE + keys.DIGESTS + keys.ACL + keys.HISTORY
-_EVERY: Final = (Span(ANYWHERE, 0, 0, keys.U64_MAX),)
-#: Most log entries change the accounts of the same directories as the one before.
+_ALL_SNAPSHOTS: Final = (Span(ANYWHERE, 0, 0, keys.U64_MAX),)
+#: Cached, because most log entries change the accounts of the same directories as the previous entry.
 _decode_inode: Final = lru_cache(1024)(codec.decode_inode)
 
 
 def is_needed(txn: ReadTxn, volume: int) -> bool:
-    """Whether an entry of this volume may change what a snapshot contains. 0: of any volume."""
+    """Whether a log entry for this volume may change what a snapshot contains. Volume 0 means any volume."""
     if not volume:
         return next(txn.scan(keys.SNAPSHOT), None) is not None
     value = txn.get(keys.snapshot_head(volume, ANYWHERE))
@@ -57,12 +58,12 @@ def slowdown(txn: ReadTxn, volume: int) -> int:
     return _SLOWDOWN if is_needed(txn, volume) else 1
 
 
-class _Before:
-    """The state before the current operation. Its scans name one inode."""
+class _StateBefore:
+    """A view of the state before the current operation. A scan must stay within the keys of one inode."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        #: By the number in the key: the keys that the operation has written, with their earlier values.
+        #: The previous values of the keys that the operation has written, grouped by the number in the key.
         self.replaced: dict[bytes, dict[bytes, bytes | None]] = {}
 
     def get(self, key: bytes, /) -> bytes | None:
@@ -71,9 +72,8 @@ class _Before:
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         replaced = self.replaced.get(prefix[1:9], {}).items()
-        return merge(
-            sorted([one for one in replaced if one[0].startswith(prefix) and one[0] > after]), self._txn.scan(prefix, after)
-        )
+        old_pairs = sorted([pair for pair in replaced if pair[0].startswith(prefix) and pair[0] > after])
+        return merge(old_pairs, self._txn.scan(prefix, after))
 
     def inode(self, ino: int) -> Inode | None:
         value = self.get(keys.inode(ino))
@@ -81,19 +81,23 @@ class _Before:
 
 
 class Preserver:
-    """A WriteTxn for the entry of this volume (0: of any) and version. The entry's own snapshots show the state at its end, so
-    they need nothing saved."""
+    """A WriteTxn that preserves the values that one log entry overwrites.
+
+    `volume` and `version` are the entry's, and volume 0 means any volume. Snapshots that the entry itself creates show the
+    state at its end, so nothing is saved for them.
+    """
 
     def __init__(self, txn: WriteTxn, volume: int, version: int) -> None:
         self._txn = txn
         self._last = catalog.first_number(version) - 1
-        self._before = _Before(txn)
-        self._histories: dict[int, History | None] = {}  # those that are up to date
-        self._containing: dict[int, tuple[Span, ...]] = {0: ()}  # by directory; no operation can change this
-        # No snapshot that needs anything saved has a higher number.
+        self._before = _StateBefore(txn)
+        self._histories: dict[int, History | None] = {}  # up-to-date histories; None if the inode is in no snapshot
+        # Directory -> its snapshots, which no operation can change.
+        self._containing: dict[int, tuple[Span, ...]] = {0: ()}
+        # An upper bound on the numbers of the snapshots that may need saved versions.
         self._newest = catalog.head(txn, volume, ANYWHERE).newest[0] if volume else self._last
         self._charges: dict[tuple[int, int], list[Usage]] = {}
-        # These two hold for one operation, because the next may delete a snapshot.
+        # These two caches are valid for one operation only, because the next may delete a snapshot.
         self._newest_up_to: dict[tuple[int, int, int, int], int] = {}  # by volume, directory, scope and last number
         self._is_removing: dict[int, bool] = {}  # removal.has_work, by volume
         self._notes = 0
@@ -120,12 +124,12 @@ class Preserver:
             replaced[key] = self._txn.get(key)
 
     def discard(self) -> None:
-        """Save nothing for the last operation, so that its changes show in the snapshots too. A repair needs that."""
+        """Save nothing for the last operation, so that its changes show in the snapshots too. Used for repairs."""
         self._before.replaced.clear()
         self._histories.clear()
 
     def save(self) -> Iterator[None]:
-        """Save what snapshots need of the values that were replaced since the last call. Take all steps."""
+        """Save the values replaced since the last call, if a snapshot needs them. The caller must exhaust the generator."""
         histories = self._histories
         self._newest_up_to.clear()
         self._is_removing.clear()
@@ -137,9 +141,9 @@ class Preserver:
                         histories.pop(ino, None)
                 elif histories.get(ino, True) is not None and (new := self._txn.get(key)) != old:  # None: in no snapshot
                     if ino not in histories:
-                        histories[ino] = yield from self._updated(ino)
-                    if (found := histories[ino]) is not None and _needs_saving(found, key, old, new):
-                        self._save_once(key, old, found)
+                        histories[ino] = yield from self._update_history(ino)
+                    if (inode_history := histories[ino]) is not None and _needs_saving(inode_history, key, old, new):
+                        self._save_once(key, old, inode_history)
                         yield
         self._before.replaced.clear()
         while self._charges:
@@ -149,12 +153,12 @@ class Preserver:
 
     # --- which snapshots contain an inode -----------------------------------------------------------------------------
 
-    def _updated(self, ino: int) -> Generator[None, None, History | None]:
-        """The history of an inode that is changing. If it is in further snapshots by now, this saves the inode for them."""
+    def _update_history(self, ino: int) -> Generator[None, None, History | None]:
+        """Return the history of an inode that is being changed. If newer snapshots contain it, add them and save the inode."""
         txn, old = self._txn, history.find(self._txn, ino)
         if (old is not None and old.newest >= self._newest) or (value := self._before.get(keys.inode(ino))) is None:
             return old
-        # Snapshots from `first` on have the inode as it was before this operation, and are not in its history yet.
+        # Snapshots numbered `first` or higher show the inode as it was before this operation, and are not in its history yet.
         first = max(catalog.first_number(codec.inode_version(value)), old.newest + 1 if old else 0)
         if first > self._newest:
             return old
@@ -162,25 +166,27 @@ class Preserver:
         volume = inode.volume
         spans: tuple[Span, ...] | None
         if inode.is_dir:
-            spans = _EVERY if self._notes > _NOTES_MAX else (yield from self._of_directory(ino))
+            spans = _ALL_SNAPSHOTS if self._notes > _NOTES_MAX else (yield from self._of_directory(ino))
         elif not inode.parent or (spans := self._containing.get(inode.parent)) is None:
             spans = yield from self._of_parents(inode)
         yield
         recent = spans and _clipped(spans, first, self._last, 0 if inode.is_dir else marks(inode))
-        if not (added := {span: number for span in recent if (number := self._newest_in(volume, span))}):
+        added = {span: number for span in recent if (number := self._newest_in(volume, span))}
+        if not added:
             return old
-        kept = [span for span in (old.spans if old else ()) if self._newest_in(volume, span)]
-        spans = history.joined(txn, volume, [*kept, *added]) if kept or len(added) > 1 else tuple(added)
+        live_spans = [span for span in (old.spans if old else ()) if self._newest_in(volume, span)]
+        spans = history.joined(txn, volume, [*live_spans, *added]) if live_spans or len(added) > 1 else tuple(added)
         new = History(volume, max(added.values()), inode.next_cookie, spans)
         history.store(txn, ino, old, new)
         self._save(keys.inode(ino), self._with_own_acls(inode) if inode.acl or inode.default_acl else value, new)
-        for number in sorted({*added.values()} - {new.newest}):  # so that a diff finds the inode among its own snapshots
+        # List the change under the newest snapshot of each span, because a diff reads only its own directory's snapshots.
+        for number in sorted({*added.values()} - {new.newest}):
             history.note_change(txn, volume, keys.inode(ino), number)
             self._notes += inode.is_dir
         return new
 
     def _newest_in(self, volume: int, span: Span) -> int:
-        """Like history.newest_in, with one search for all files of a run."""
+        """Like history.newest_in, but cached, so that all files of a run share one scan."""
         key = volume, span.directory, span.scope, span.last
         if (newest := self._newest_up_to.get(key)) is None:
             newest = self._newest_up_to[key] = next(catalog.numbers(self._txn, *key), 0)
@@ -191,7 +197,7 @@ class Preserver:
         if len(parents) == 1:
             return (yield from self._of_directory(parents[0]))
         if len(parents) > _PARENTS_MAX:
-            return _EVERY
+            return _ALL_SNAPSHOTS
         spans: tuple[Span, ...] = ()
         for parent in parents:
             spans = history.joined(self._txn, inode.volume, spans + (yield from self._of_directory(parent)))
@@ -200,7 +206,8 @@ class Preserver:
 
     def _of_directory(self, ino: int) -> Generator[None, None, tuple[Span, ...]]:
         """All snapshots that contain a directory."""
-        txn, chain = self._txn, list[Inode]()
+        txn = self._txn
+        chain: list[Inode] = []
         while (spans := self._containing.get(ino)) is None and len(self._containing) + len(chain) < _REACH:
             if (inode := self._before.inode(ino)) is None:
                 raise CorruptState(f"directory {ino} is referenced but missing")
@@ -208,10 +215,11 @@ class Preserver:
             ino = inode.parent
             yield
         if spans is None:
-            spans = _EVERY
+            spans = _ALL_SNAPSHOTS
         for inode in reversed(chain):
-            head, past = txn.get(keys.snapshot_head(inode.volume, inode.ino)), txn.get(keys.history(inode.ino))
-            spans = _of_child(spans, inode.ino, inode.version, inode.flags, head, past)
+            head = txn.get(keys.snapshot_head(inode.volume, inode.ino))
+            encoded_history = txn.get(keys.history(inode.ino))
+            spans = _of_child(spans, inode.ino, inode.version, inode.flags, head, encoded_history)
             if len(spans) > history.SPANS_MAX:
                 spans = history.joined(txn, inode.volume, spans)
             self._containing[inode.ino] = spans
@@ -220,36 +228,41 @@ class Preserver:
 
     # --- saving -------------------------------------------------------------------------------------------------------
 
-    def _save_once(self, key: bytes, old: bytes | None, of: History) -> None:
-        if not self._is_saved(key, of):
-            self._save(key, old, of)
+    def _save_once(self, key: bytes, old: bytes | None, inode_history: History) -> None:
+        if not self._is_saved(key, inode_history):
+            self._save(key, old, inode_history)
             if old is not None and key[:1] == keys.CHUNK:
                 self._own_slices(old)
 
-    def _is_saved(self, key: bytes, of: History) -> bool:
-        """Whether the newest snapshot of a history reads a saved version of the key. Only a deleted snapshot can have one under
-        a higher number, which takes a search."""
-        if self._txn.get(keys.version(key, of.newest)) is not None:
-            return True
-        if of.volume not in self._is_removing:
-            self._is_removing[of.volume] = removal.has_work(self._txn, of.volume)
-        return self._is_removing[of.volume] and history.find_version(self._txn, key, of.newest) is not None
+    def _is_saved(self, key: bytes, inode_history: History) -> bool:
+        """Whether the newest snapshot in the history already reads a saved version of the key.
 
-    def _save(self, key: bytes, value: bytes | None, of: History) -> None:
-        history.save(self._txn, key, of.newest, SavedVersion(of.volume, value))
-        self._charges.setdefault((of.volume, of.newest), []).append(history.weight(key, value))
+        A version under a higher number can only belong to a deleted snapshot. So the slower scan is needed only while one is
+        being removed.
+        """
+        if self._txn.get(keys.version(key, inode_history.newest)) is not None:
+            return True
+        if inode_history.volume not in self._is_removing:
+            self._is_removing[inode_history.volume] = removal.has_work(self._txn, inode_history.volume)
+        return (
+            self._is_removing[inode_history.volume] and history.find_version(self._txn, key, inode_history.newest) is not None
+        )
+
+    def _save(self, key: bytes, value: bytes | None, inode_history: History) -> None:
+        history.save(self._txn, key, inode_history.newest, SavedVersion(inode_history.volume, value))
+        self._charges.setdefault((inode_history.volume, inode_history.newest), []).append(history.weight(key, value))
 
     def _own_slices(self, chunk: bytes) -> None:
         """Make a saved chunk an owner of its slices, and put back the inline data and digests that the operation deleted."""
-        held, before = extents.slices(chunk), self._before
-        inline = {one.slice: data for one in held if one.inline and (data := before.get(keys.inline(one.slice))) is not None}
-        slices.regain(self._txn, held, inline)
-        for key in [keys.digests(one.slice) for one in held if not one.inline]:
+        refs, before = extents.slices(chunk), self._before
+        inline = {ref.slice: data for ref in refs if ref.inline and (data := before.get(keys.inline(ref.slice))) is not None}
+        slices.regain(self._txn, refs, inline)
+        for key in [keys.digests(ref.slice) for ref in refs if not ref.inline]:
             if (digests := before.get(key)) is not None and self.get(key) is None:
                 self._txn.put(key, digests)
 
     def _with_own_acls(self, inode: Inode) -> bytes:
-        """Encode the inode with its own references to its ACLs. One that the operation deleted returns under a new number."""
+        """Encode the inode after taking references to its ACLs. An ACL that was just deleted is recreated with a new number."""
         access, default = [
             number and acl_store.use(self._txn, inode.volume, acl_store.kept(self._before, number).value)
             for number in (inode.acl, inode.default_acl)
@@ -258,7 +271,7 @@ class Preserver:
 
 
 def _clipped(spans: tuple[Span, ...], first: int, last: int, flags: int) -> list[Span]:
-    """Those of the snapshots with numbers from `first` to `last` that do not leave out an inode with these flags."""
+    """Clip the spans to the numbers from `first` to `last`, and drop the spans whose scope excludes an inode with `flags`."""
     return [
         Span(directory, scope, max(low, first), min(high, last))
         for directory, scope, low, high in spans
@@ -267,23 +280,24 @@ def _clipped(spans: tuple[Span, ...], first: int, last: int, flags: int) -> list
     ]
 
 
-@lru_cache(1024)  # most log entries pass the same directories as the one before
+@lru_cache(1024)  # most log entries visit the same directories as the previous entry
 def _of_child(
-    above: tuple[Span, ...], ino: int, version: int, flags: int, head: bytes | None, past: bytes | None
+    parent_spans: tuple[Span, ...], ino: int, version: int, flags: int, head: bytes | None, encoded_history: bytes | None
 ) -> tuple[Span, ...]:
     """The snapshots that contain a directory: those of its parent, its own, and those in its history."""
     newest = () if head is None else catalog.decode_head(head).newest
-    own = [Span(ino, scope, 0, last) for scope, last in enumerate(newest) if last]
-    above += tuple([span for span in own if span.scope == Scope.BACKUP])  # a backup can leave out even its own directory
-    own = [span for span in own if span.scope != Scope.BACKUP]
-    inherited = _clipped(above, catalog.first_number(version), keys.U64_MAX, flags)
-    return tuple(dict.fromkeys([*inherited, *own, *(history.decode(past).spans if past else ())]))
+    own_spans = [Span(ino, scope, 0, last) for scope, last in enumerate(newest) if last]
+    # Backups are filtered like inherited spans, because a backup can exclude even its own directory.
+    parent_spans += tuple([span for span in own_spans if span.scope == Scope.BACKUP])
+    own_spans = [span for span in own_spans if span.scope != Scope.BACKUP]
+    inherited = _clipped(parent_spans, catalog.first_number(version), keys.U64_MAX, flags)
+    return tuple(dict.fromkeys([*inherited, *own_spans, *(history.decode(encoded_history).spans if encoded_history else ())]))
 
 
-def _needs_saving(of: History, key: bytes, old: bytes | None, new: bytes | None) -> bool:
+def _needs_saving(inode_history: History, key: bytes, old: bytes | None, new: bytes | None) -> bool:
     """Whether a snapshot would see this change of a key. The inode itself is saved with its history."""
     if key[0] not in history.ENTRIES:
         return key[:1] != keys.INODE
-    if old is not None and history.cookie_of(key, old) < of.horizon:
+    if old is not None and history.cookie_of(key, old) < inode_history.horizon:
         return True
-    return new is not None and history.cookie_of(key, new) < of.horizon
+    return new is not None and history.cookie_of(key, new) < inode_history.horizon

@@ -1,7 +1,9 @@
-"""Removes deleted snapshots in steps. Each version that is saved under one goes to the next older snapshot that contains its
-inode and has no version of its own. Without such a snapshot, the version is dropped, and releases its slices and ACLs.
+"""Removes deleted snapshots in steps.
 
-The work is in proportion to the changes that followed the snapshot.
+Each version saved under a deleted snapshot moves to the next older snapshot that contains its inode, unless that has its own
+version. Otherwise the version is dropped, which releases its slices and ACLs.
+
+The work is proportional to the changes made after the snapshot.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: The unit of work is the removal of one inode. A key costs _KEY_WORK units, and _SLICES_PER_INODE slices cost one.
 _KEY_WORK: Final = 3
 _SLICES_PER_INODE: Final = 3
-_SURVEYED: Final = 64
+_BACKLOG_SAMPLE: Final = 64
 
 
 def has_work(txn: ReadTxn, volume: int) -> bool:
@@ -32,48 +34,59 @@ def has_work(txn: ReadTxn, volume: int) -> bool:
 
 
 def backlog(txn: ReadTxn, volume: int) -> int:
-    """About how many inodes the oldest deleted snapshots still have saved."""
-    oldest = islice(txn.scan(keys.deleted_snapshots(volume)), _SURVEYED)
+    """Estimate how many saved inodes are left to remove, from the oldest deleted snapshots."""
+    oldest = islice(txn.scan(keys.deleted_snapshots(volume)), _BACKLOG_SAMPLE)
     return sum([catalog.space(txn, volume, keys.number_at(key, 5)).inodes for key, _ in oldest])
 
 
 def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:
-    """Go on with the oldest deleted snapshots, for as long as removing `limit` inodes takes.
+    """Continue removing the oldest deleted snapshots, with about as much work as removing `limit` inodes.
 
-    Result: count = keys dealt with, 0 if no snapshot is being removed. first = slices put into the delete queue."""
+    Result: count (the keys processed, or 0 if no snapshot is being removed), first (the slices put into the delete queue).
+    """
     count = queued = 0
-    while limit > 0 and (oldest := next(txn.scan(keys.deleted_snapshots(volume)), None)):  # each clone leaves one
+    # A step may remove several snapshots, because every clone leaves a deleted snapshot behind.
+    while limit > 0 and (oldest := next(txn.scan(keys.deleted_snapshots(volume)), None)):
         removal = _Removal(txn, ctx, volume, keys.number_at(oldest[0], 5))
-        count += max(removal.go_on(oldest[1][len(codec.MARK) :], limit), 1)
-        queued, limit = queued + removal.queued, limit - removal.work - _KEY_WORK
+        count += max(removal.resume(oldest[1][len(codec.MARK) :], limit), 1)
+        queued += removal.queued
+        limit -= removal.work + _KEY_WORK
     return Result(first=queued, count=count)
 
 
 def would_drop(txn: ReadTxn, volume: int, number: int, after: bytes, limit: int) -> tuple[Counter[extents.Held], bytes, int]:
-    """How many owners each slice would lose if a snapshot were deleted, by its chunks after the key `after`. It stops after
-    about `limit` reads. Also returns the next `after`, which is empty at the end, and the reads made."""
-    dropped, work, prefix = Counter[extents.Held](), 0, keys.changes(number)
-    for noted in history.changes(txn, volume, keys.changed(number, keys.CHUNK), prefix + after if after else b""):
+    """Count how many owners each slice would lose if a snapshot were deleted.
+
+    This examines the snapshot's chunks after the key `after`, and stops after about `limit` reads. Returns the counts, the next
+    `after` (empty at the end), and the number of reads.
+    """
+    dropped: Counter[extents.Held] = Counter()
+    work = 0
+    prefix = keys.changes(number)
+    for change_key in history.changes(txn, volume, keys.changed(number, keys.CHUNK), prefix + after if after else b""):
         if work >= limit:
             return dropped, after or keys.CHUNK, work
-        key = after = noted[len(prefix) :]
-        found, saved = history.find(txn, keys.number_at(key)), txn.get(keys.version(key, number))
-        older = _older(txn, found, number)
-        work += 10 * (1 + len(found.spans if found else ()))  # a search takes as long as ten reads
-        read = history.version_for(txn, key, older[-1]) if older else None
-        if saved is not None and (read is None or read[0] != number) and (chunk := history.saved_value(saved)):
-            held = extents.slices(chunk)
-            dropped.update(held)
-            work += len(held)
+        key = after = change_key[len(prefix) :]
+        inode_history = history.find(txn, keys.number_at(key))
+        saved = txn.get(keys.version(key, number))
+        older = _older(txn, inode_history, number)
+        work += 10 * (1 + len(inode_history.spans if inode_history else ()))  # a scan takes as long as ten reads
+        heir_version = history.version_for(txn, key, older[-1]) if older else None
+        if saved is not None and (heir_version is None or heir_version[0] != number) and (chunk := history.saved_value(saved)):
+            refs = extents.slices(chunk)
+            dropped.update(refs)
+            work += len(refs)
     return dropped, b"", work
 
 
-def _older(txn: ReadTxn, found: History | None, number: int) -> list[int]:
-    """The newest snapshot before `number` in each span of an inode. The last of them inherits its versions."""
-    if found is None:
+def _older(txn: ReadTxn, inode_history: History | None, number: int) -> list[int]:
+    """Return the newest snapshot before `number` in each span of a history, sorted. The last one inherits the saved
+    versions.
+    """
+    if inode_history is None:
         return []
-    spans = [one._replace(last=min(one.last, number - 1)) for one in found.spans]
-    return sorted({history.newest_in(txn, found.volume, one) for one in spans} - {0})
+    spans = [span._replace(last=min(span.last, number - 1)) for span in inode_history.spans]
+    return sorted({history.newest_in(txn, inode_history.volume, span) for span in spans} - {0})
 
 
 class _Removal:
@@ -88,45 +101,50 @@ class _Removal:
         self.work = 0
         self.queued = 0
 
-    def go_on(self, after: bytes, limit: int) -> int:
-        """Deal with the keys after `after`, until `work` reaches the limit. Returns how many."""
-        txn, prefix, marker = self._txn, keys.changes(self._number), keys.deleted_snapshot(self._volume, self._number)
+    def resume(self, after: bytes, limit: int) -> int:
+        """Process the changed keys after `after` until `work` reaches the limit. Return the number of keys processed."""
+        txn = self._txn
+        prefix = keys.changes(self._number)
+        marker = keys.deleted_snapshot(self._volume, self._number)
         page = list(islice(history.changes(txn, self._volume, prefix, prefix + after), limit // _KEY_WORK + 1))
-        done = 0
-        while done < len(page) and self.work < limit:
-            txn.delete(page[done])
-            self._pass_on(page[done][len(prefix) :])
-            done += 1
+        count = 0
+        while count < len(page) and self.work < limit:
+            txn.delete(page[count])
+            self._pass_on(page[count][len(prefix) :])
+            count += 1
         self._store_charges()
-        # Changes may save further versions until their inode's turn. So the work ends with an empty scan from the start.
+        # Until an inode is processed, changes to it may save more versions under this snapshot, behind the cursor. So the
+        # removal is complete only when a scan from the start finds nothing.
         if page or after:
-            txn.put(marker, codec.MARK + (page[done - 1][len(prefix) :] if page else b""))
+            txn.put(marker, codec.MARK + (page[count - 1][len(prefix) :] if page else b""))
         else:
             txn.delete(marker)
             txn.delete(keys.snapshot(self._volume, catalog.slot_of(self._number)))
-        return done
+        return count
 
     def _pass_on(self, key: bytes) -> None:
-        """Deal with one key of the snapshot's list of changes. An inode may be listed without a version under this number."""
+        """Process one key of the snapshot's list of changes. An inode may be listed without a version under this number."""
         txn, ino = self._txn, keys.number_at(key)
-        found = history.find(txn, ino)
-        older = _older(txn, found, self._number)
-        self.work += _KEY_WORK + len(found.spans if found else ())
+        inode_history = history.find(txn, ino)
+        older = _older(txn, inode_history, self._number)
+        self.work += _KEY_WORK + len(inode_history.spans if inode_history else ())
         if (value := txn.get(keys.version(key, self._number))) is not None:
             self._move(key, history.decode_saved(value), older[-1] if older else 0)
-        if key[:1] == keys.INODE and found is not None:
+        if key[:1] == keys.INODE and inode_history is not None:
             for number in older:
                 history.note_change(txn, self._volume, key, number)
-            if found.newest == self._number:
-                history.store(txn, ino, found, self._back_to(key, found, older[-1]) if older else None)
+            if inode_history.newest == self._number:
+                history.store(
+                    txn, ino, inode_history, self._truncated_history(key, inode_history, older[-1]) if older else None
+                )
 
     def _move(self, key: bytes, version: SavedVersion, heir: int) -> None:
-        """Give a version to `heir` (0: none) if that snapshot reads it, having no earlier one. Otherwise drop it."""
+        """Move a saved version to the snapshot `heir` if that snapshot reads it. Otherwise, or if `heir` is 0, drop it."""
         txn, weight = self._txn, history.weight(key, version.value)
-        read = history.version_for(txn, key, heir) if heir else None
+        heir_version = history.version_for(txn, key, heir) if heir else None
         txn.delete(keys.version(key, self._number))
         self._charges[self._number] = budgets.plus(self._charges[self._number], weight, -1)
-        if read is not None and read[0] == self._number:
+        if heir_version is not None and heir_version[0] == self._number:
             history.save(txn, key, heir, version)
             self._charges[heir] = budgets.plus(self._charges.get(heir, budgets.NOTHING), weight)
         elif version.value is not None and key[:1] == keys.CHUNK:
@@ -136,14 +154,14 @@ class _Removal:
         if version.value is not None and key[:1] == keys.CHUNK:
             self.work += extents.work(version.value) // _SLICES_PER_INODE
 
-    def _back_to(self, key: bytes, old: History, newest: int) -> History:
-        """The history without the snapshots after `newest`. Its horizon comes from the inode as `newest` has it."""
-        read = history.version_for(self._txn, key, newest)
-        if read is None or read[1].value is None:
+    def _truncated_history(self, key: bytes, old: History, newest: int) -> History:
+        """Return the history without the snapshots after `newest`. Its horizon is the inode's next cookie in `newest`."""
+        saved = history.version_for(self._txn, key, newest)
+        if saved is None or saved[1].value is None:
             raise CorruptState(f"snapshot {newest} has lost inode {keys.number_at(key)}")
-        spans = tuple([one._replace(last=min(one.last, newest)) for one in old.spans if one.first <= newest])
-        return History(old.volume, newest, codec.decode_inode(keys.number_at(key), read[1].value).next_cookie, spans)
+        spans = tuple([span._replace(last=min(span.last, newest)) for span in old.spans if span.first <= newest])
+        return History(old.volume, newest, codec.decode_inode(keys.number_at(key), saved[1].value).next_cookie, spans)
 
     def _store_charges(self) -> None:
-        for number, more in self._charges.items():
-            catalog.charge(self._txn, self._volume, number, more)
+        for number, delta in self._charges.items():
+            catalog.charge(self._txn, self._volume, number, delta)

@@ -1,4 +1,7 @@
-"""The record of a directory's schedule. The leader executes it, and removes it after the directory and its snapshots."""
+"""The record of a directory's snapshot schedule.
+
+The leader executes the schedule, and removes it once the directory and its snapshots are gone.
+"""
 
 from __future__ import annotations
 
@@ -9,24 +12,25 @@ from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 
-#: The sum of all periods. A directory then has room for the next snapshots, and for a few others.
+#: The most snapshots that a schedule may keep over all periods. This leaves the directory room for the next scheduled snapshots
+#: and a few others.
 KEPT_MAX: Final = 1000
-#: The period of the undo snapshots of a restore, and how their names begin. They expire, and clients may create them.
+#: The period, and the name prefix, of the undo snapshots of a restore. They expire, and clients may create them.
 UNDO: Final = "before-restore"
 
 _VALUE: Final = struct.Struct(">BHHHQ")
 
 
 class Schedule(NamedTuple):
-    """How many snapshots of each period are kept. All 0: there is no schedule."""
+    """How many snapshots of each period are kept. All zeros means no schedule."""
 
     hourly: int = 0
     daily: int = 0
     weekly: int = 0
 
 
-def encode(one: Schedule, creator: int) -> bytes:
-    return _VALUE.pack(codec.VERSION, *one, creator)
+def encode(schedule: Schedule, creator: int) -> bytes:
+    return _VALUE.pack(codec.VERSION, *schedule, creator)
 
 
 def decode(value: bytes) -> Schedule:
@@ -34,7 +38,7 @@ def decode(value: bytes) -> Schedule:
 
 
 def creator(value: bytes) -> int:
-    """Who has set the schedule (catalog.creator_of). Its snapshots count as theirs."""
+    """Return the creator of an encoded schedule (catalog.creator_of), whose share its snapshots count against."""
     return _fields(value)[-1]
 
 

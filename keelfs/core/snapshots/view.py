@@ -1,8 +1,8 @@
-"""The state as one snapshot has it: a ReadTxn, on which lookups, listings, dumps and clones work unchanged.
+"""The state as of one snapshot: a ReadTxn on which lookups, listings, dumps and clones work unchanged.
 
-The view is exact for the inodes that the snapshot contains, which are those that names lead to from its directory. Any other
-inode is either missing, or as it was then. Keys that snapshots do not keep are read live: the saved versions own their slices
-and ACLs, so those stay.
+The view is exact for the inodes that the snapshot contains, that is, those reachable by name from its directory. Any other
+inode is either missing, or as it was at the time. Kinds of keys that snapshots do not preserve are read from the live state.
+That is safe because saved versions own their slices and ACLs, which are therefore not deleted.
 """
 
 from __future__ import annotations
@@ -18,27 +18,33 @@ from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope, Snapshot, m
 from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import merge
 
-#: A scan passes over this many versions of other snapshots. Then it searches, which costs as much.
+#: A scan skips up to this many versions of other snapshots before it seeks, which costs about the same.
 _SKIPPED_MAX: Final = 8
 
 
 class _Directory(NamedTuple):
-    """What decides which entries a directory has in a snapshot. `left_out`: inode flags. Neither ever changes."""
+    """The immutable filter for a directory's entries in a snapshot.
+
+    An entry is visible if its cookie is below `next_cookie`, and its inode has none of the flags in `left_out`.
+    """
 
     next_cookie: int
     left_out: int
 
 
 class SnapshotView:
-    """The state as one snapshot has it. Valid while the snapshot exists, however `txn` changes between two calls. A scan of a
-    kind of key that snapshots keep must name one inode."""
+    """The state as of one snapshot.
+
+    It stays valid while the snapshot exists, even if `txn` changes between calls. A scan over history.KINDS must stay within
+    the keys of one inode.
+    """
 
     def __init__(self, txn: ReadTxn, snapshot: Snapshot) -> None:
         self._txn = txn
         self.snapshot: Final = snapshot
         self._age = keys.snapshot_age(snapshot.volume, ANYWHERE, 0, snapshot.number)
         self._number, self._version = snapshot.number, snapshot.version
-        self._last: tuple[int, _Directory | None] = 0, None  # most calls in a row concern one directory
+        self._last: tuple[int, _Directory | None] = 0, None  # a cache: consecutive calls mostly use the same directory
 
     def exists(self) -> bool:
         """Whether the snapshot has not been deleted."""
@@ -67,7 +73,7 @@ class SnapshotView:
             return pairs
         if (directory := self._directory(ino)) is None:
             return iter(())
-        if prefix[:1] == keys.LISTING:  # millions of younger entries may follow
+        if prefix[:1] == keys.LISTING:  # stop early, because millions of newer entries may follow
             end = keys.listing(ino, directory.next_cookie)
             pairs = takewhile(lambda pair: pair[0] < end, pairs)
             if not directory.left_out:
@@ -75,8 +81,10 @@ class SnapshotView:
         return (pair for pair in pairs if self._has_entry(directory, *pair))
 
     def dentries(self, ino: int, after: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Like a scan of a directory's entries by name, but each step takes a bounded time. Millions of names that the snapshot
-        lacks may lie between two that it has, so it yields those too, with empty values."""
+        """Scan a directory's entries by name, with a bounded time for each step.
+
+        Two names of the snapshot may be separated by millions that are not in it. These are yielded too, with empty values.
+        """
         prefix, directory = keys.dentries(ino), self._directory(ino)
         if directory is None:
             return iter(())
@@ -95,8 +103,8 @@ class SnapshotView:
         return value is not None and history.newest_of(value) >= self._number
 
     def _saved_or_live(self, key: bytes) -> bytes | None:
-        found = history.find_version(self._txn, key, self._number)
-        return self._txn.get(key) if found is None else history.saved_value(found[1])
+        pair = history.find_version(self._txn, key, self._number)
+        return self._txn.get(key) if pair is None else history.saved_value(pair[1])
 
     def _directory(self, ino: int) -> _Directory | None:
         if self._last[0] != ino:
@@ -112,25 +120,32 @@ class SnapshotView:
             return False
         if not directory.left_out:
             return True
-        if (inode := self.get(keys.inode(ino := codec.entry_ino(value)))) is None:
+        ino = codec.entry_ino(value)
+        if (inode := self.get(keys.inode(ino))) is None:
             return False
         return codec.inode_is_plain(inode) or not marks(codec.decode_inode(ino, inode)) & directory.left_out
 
     def _saved(self, prefix: bytes, after: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-        """The keys that this snapshot does not read live, with their values. None: the key did not exist. Among the
-        versions of older snapshots it also yields a live key now and then, so that the caller can stop.
+        """Yield the keys for which this snapshot reads a saved version, with their values (None if the key did not exist).
 
-        Versions are sorted by key, then by number, so each key's first one from `wanted` on counts. `last` is the last key that
-        is done. `start` is where the next search begins: behind all versions of that key."""
-        wanted, last = self.snapshot.number, max(after, prefix[:-1])
+        While it skips versions of older snapshots, it occasionally yields a live key too, so that the caller can stop.
+
+        Versions are sorted by key, then by number, so the snapshot reads each key's first version numbered `snapshot_number` or
+        higher. `last` is the last key that was handled, and `start` is where the next scan begins: after all versions of that
+        key.
+        """
+        snapshot_number = self.snapshot.number
+        last = max(after, prefix[:-1])
         if not last.startswith(prefix) and last > prefix:
             return
         start: bytes | None = keys.version(last, keys.U64_MAX) if last.startswith(prefix) else b""
         while start is not None:
-            pairs, start, skipped = self._txn.scan(keys.versions_of_all(prefix), start), None, 0
-            for found, value in pairs:
-                key, number = keys.of_version(found)
-                if key > last and number >= wanted:
+            pairs = self._txn.scan(keys.versions_of_all(prefix), start)
+            start = None
+            skipped = 0
+            for version_key, value in pairs:
+                key, number = keys.of_version(version_key)
+                if key > last and number >= snapshot_number:
                     last, skipped = key, 0
                     yield key, history.saved_value(value)
                 elif (skipped := skipped + 1) > _SKIPPED_MAX:

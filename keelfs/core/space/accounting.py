@@ -10,14 +10,14 @@ What is charged
  - A directory is charged for everything below it, but not for itself: each name as an inode, and a file's bytes once in every
    directory that holds a name of it. So a tree's usage is the sum of what its directories hold, and moving a tree of any size
    moves its usage too.
- - A change of a file checks and charges only as many of its directories as one walk reaches (ancestors.py). If there are more,
-   the file gets a backlog (keys.BACKLOG), and Recharge charges the rest in steps, without checking their limits.
+ - A change of a hard-linked file checks and charges only as many of its directories as one bounded walk reaches (ancestors.py).
+   If there are more, the file gets a backlog (keys.BACKLOG), and Recharge charges them in steps, without checking their limits.
  - A directory's `height` is greater than that of each subdirectory, and at most the number of directories below it.
 
 Rules
  - There is one UsageAccounting per log entry. Until its `close`, accounts are read and changed only through it.
- - `require_*` check and change nothing: EDQUOT, or ENOSPC for the volume as a whole. The other methods refuse nothing.
- - A limit of 0 means no limit, but a limit of bytes implies one of inodes (model.py).
+ - The `require_*` methods only check. They raise EDQUOT, or ENOSPC for the volume as a whole. The other methods never refuse.
+ - A limit of 0 means no limit, but a byte limit implies an inode limit (model.py).
  - Freeing is never refused, even above a limit.
  - A soft limit may be exceeded for its grace period, counted from the entry that exceeded it.
 """
@@ -44,25 +44,28 @@ from keelfs.core.space.removals import Removals
 from keelfs.core.txn import WriteTxn
 
 _NS: Final = 1_000_000_000
-#: A search for the true height reads at most this many entries; a directory counts as several.
+#: A search for the true height reads at most this many entries. Opening a directory counts as _SEARCH_DIRECTORY entries.
 _SEARCH_ENTRIES: Final = 4096
 _SEARCH_DIRECTORY: Final = 8
-_WHAT: Final = {keys.USER: "user", keys.GROUP: "group", keys.TREE: "directory"}
+_ACCOUNT_KINDS: Final = {keys.USER: "user", keys.GROUP: "group", keys.TREE: "directory"}
 
 
-def _require_countable(root: Account, more: Cost) -> None:
-    if more.bytes > 0 and root.bytes + more.bytes > BYTES_MAX:
+def _require_no_overflow(root: Account, delta: Cost) -> None:
+    if delta.bytes > 0 and root.bytes + delta.bytes > BYTES_MAX:
         raise FsError(errno.ENOSPC, f"a volume's directories hold at most {BYTES_MAX} bytes; a file counts in each that has it")
 
 
-def _missing(links: Mapping[int, ChargedNames], size: int) -> list[tuple[int, Cost]]:
-    """What each of these directories has not been charged yet for a file of `size` bytes."""
+def _outstanding_charges(links: Mapping[int, ChargedNames], size: int) -> list[tuple[int, Cost]]:
+    """Return (directory, cost) for each directory whose charge for a hard-linked file differs from `size` bytes."""
     return [(parent, Cost(size - names.bytes, 0, 0)) for parent, names in links.items() if names.bytes != size]
 
 
 class UsageAccounting:
-    """Checks and charges the changes of one entry. `is_journaled`: the current item comes from a mount's journal.
-    `trash_places`: where the trash takes removals, by volume and uid. Cleared when a directory moves or ends."""
+    """Checks and charges the changes of one log entry.
+
+    `is_journaled` is set while the current operation comes from a mount's journal. `trash_places` caches the trash directory
+    for each (volume, uid), and is cleared when a directory is moved or deleted.
+    """
 
     def __init__(self, txn: WriteTxn, now_ns: int) -> None:
         self._txn = txn
@@ -72,14 +75,15 @@ class UsageAccounting:
         self.is_journaled = False
         self.trash_places: dict[tuple[int, int], int] = {}
 
-    # deciding
+    # checking limits
 
     def settings(self, volume: int) -> StateSettings:
         return self.accounts.volume(volume).settings
 
     def require_new_inode(self, inode: Inode, parent: int) -> None:
-        """Check the quotas for a new inode with a name in `parent` (0: without a name): in the volume, for its owners, and in
-        the directories."""
+        """Check that a new inode fits the quotas of its volume, its owners and its ancestors. `parent` is 0 if it
+        has no name.
+        """
         cost = cost_of(inode)
         _, user, group = self.accounts.of(inode)
         self._require_volume(inode.volume, cost.bytes, 1)
@@ -91,72 +95,77 @@ class UsageAccounting:
             self.require_directories(((parent, cost),))
 
     def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost], names: int) -> None:
-        """Check the quotas for several new inodes, with their cost by uid and gid: in the volume, and for these owners.
-        `names`: further names of files. `require_directories` checks the directories."""
+        """Check that several new inodes fit the quotas of their volume and their owners.
+
+        `costs` is keyed by (uid, gid), and `names` counts additional hard links. `require_directories` checks the directories.
+        """
         total = Cost()
         owners: dict[tuple[bytes, int], Cost] = {}
         for (uid, gid), cost in costs.items():
             total = total.plus(cost)
-            for who in ((keys.USER, uid), (keys.GROUP, gid)):
-                owners[who] = owners.get(who, Cost()).plus(cost)
+            for owner in ((keys.USER, uid), (keys.GROUP, gid)):
+                owners[owner] = owners.get(owner, Cost()).plus(cost)
         self._require_volume(volume, total.bytes, total.files + total.dirs + names)
         for (prefix, number), cost in owners.items():
             self._require(self.accounts.owner(volume, prefix, number), cost, prefix, number)
 
     def require_change(self, old: Inode, new: Inode) -> None:
         """Check the quotas for the extra cost of an inode that changes from `old` to `new`, possibly with another owner."""
-        more = bytes_of(new) - bytes_of(old)
-        cost = Cost(more, 0, 0)
-        if more > 0:
-            self.removals.require_growth(old, more, self.is_journaled)
+        growth = bytes_of(new) - bytes_of(old)
+        cost = Cost(growth, 0, 0)
+        if growth > 0:
+            self.removals.require_growth(old, growth, self.is_journaled)
         if old.flags & UNOWNED:
             pass
         elif old.uid != new.uid or old.gid != new.gid:
             self._require_owners(old, new, cost)
-        elif more > 0:
+        elif growth > 0:
             _, user, group = self.accounts.of(new)
             self._require(user, cost, keys.USER, new.uid)
             self._require(group, cost, keys.GROUP, new.gid)
-        if more > 0:
-            self._require_volume(new.volume, more, 0)
+        if growth > 0:
+            self._require_volume(new.volume, growth, 0)
             if old.parent:
                 self.require_directories(((old.parent, cost),))
             elif old.nlink > 1 and not old.is_dir:
-                self.require_directories(_missing(self._within_reach(old.ino, 0)[0], bytes_of(new)))
+                self.require_directories(_outstanding_charges(self._within_reach(old.ino, 0)[0], bytes_of(new)))
 
     def require_further_name(self, volume: int) -> None:
         """Check the volume's capacity for another name of a file."""
         self._require_volume(volume, 0, 1)
 
     def require_release(self, inode: Inode) -> None:
-        """Check that the owner and the group have room for an entry of the trash."""
+        """Check that the quotas of the owner and the group have room for an inode that leaves the trash."""
         _, user, group = self.accounts.of(inode)
         self._require(user, cost_of(inode), keys.USER, inode.uid)
         self._require(group, cost_of(inode), keys.GROUP, inode.gid)
 
-    def _require_owners(self, old: Inode, new: Inode, more: Cost) -> None:
-        """Check the owner's and group's quotas: a new one needs room for the whole inode, an unchanged one for `more`."""
+    def _require_owners(self, old: Inode, new: Inode, delta: Cost) -> None:
+        """Check the quotas for a chown. A new owner or group needs room for the whole inode, an unchanged one for `delta`."""
         for prefix, before, after in ((keys.USER, old.uid, new.uid), (keys.GROUP, old.gid, new.gid)):
             if before != after:
                 self._require(self.accounts.owner(new.volume, prefix, after), cost_of(new), prefix, after)
-            elif more.bytes > 0:
-                self._require(self.accounts.owner(new.volume, prefix, after), more, prefix, after)
+            elif delta.bytes > 0:
+                self._require(self.accounts.owner(new.volume, prefix, after), delta, prefix, after)
 
-    def require_directories(self, places: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None:
-        """Check the quotas of these directories and all above them, for the sum of what is added and removed below each.
-        `orphans`: whether those that exceed a directory's budget count."""
-        if len(places) == 1:  # nearly always
-            place, cost = places[0]
-            for number, account in self.accounts.path(place).items():
+    def require_directories(self, charges: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None:
+        """Check (directory, cost) pairs against the quotas of these directories and their ancestors, using the net cost for
+        each.
+
+        With `orphans`, the orphans that exceed a directory's budget count as its usage.
+        """
+        if len(charges) == 1:  # the common case
+            directory, cost = charges[0]
+            for number, account in self.accounts.path(directory).items():
                 if account.limits is not None or (not account.parent and cost.bytes > 0):
                     self._require_directory(number, account, cost, orphans)
         else:
-            for number, cost in self.accounts.sums(places).items():
+            for number, cost in self.accounts.sums(charges).items():
                 self._require_directory(number, self.accounts.trees[number], cost, orphans)
 
-    def _require_directory(self, number: int, account: Account, more: Cost, orphans: bool) -> None:
-        if not account.parent:  # no other directory holds more
-            _require_countable(account, more)
+    def _require_directory(self, number: int, account: Account, delta: Cost, orphans: bool) -> None:
+        if not account.parent:  # the root has the largest usage, so it would overflow first
+            _require_no_overflow(account, delta)
         note = ""
         if (
             orphans
@@ -164,72 +173,79 @@ class UsageAccounting:
             and (budget := self.removals.budget(keys.tree(number), self.is_journaled)) is not None
         ):
             size, inodes = budgets.overhang(budget, account.limits)
-            more = more.plus(Cost(size if more.bytes > 0 else 0, inodes if more.files + more.dirs > 0 else 0))
+            delta = delta.plus(Cost(size if delta.bytes > 0 else 0, inodes if delta.files + delta.dirs > 0 else 0))
             if size or inodes:
                 note = f"; {budgets.kept_text(budget)}"
-        self._require(account, more, keys.TREE, number, note)
+        self._require(account, delta, keys.TREE, number, note)
 
     def require_height(self, ino: int, levels: int) -> None:
-        """Raise ENAMETOOLONG unless a directory has at most `levels` levels of directories below it. A height stays too large
-        after a deep subdirectory has left, so this searches a few directories and lowers their heights. Call it after all other
-        checks."""
-        pending, searched, left = [(ino, levels)], [], _SEARCH_ENTRIES
-        while pending:
-            number, allowed = pending.pop()
-            if self.accounts.tree(number).height <= allowed:
-                continue
-            left -= _SEARCH_DIRECTORY
-            entries = [codec.decode_listing(value) for _, value in islice(self._txn.scan(keys.listings(number)), max(left, 0))]
-            left -= len(entries)
-            if allowed < 0 or left <= 0:
-                raise FsError(errno.ENAMETOOLONG, f"the tree at directory {ino} would be too deep there; choose a higher place")
-            below = [child for child, kind, _ in entries if stat.S_ISDIR(kind << 12)]
-            searched.append((self.accounts.tree(number), below))
-            pending += [(child, allowed - 1) for child in below]
-        for account, below in reversed(searched):
-            account.height, account.changed = max([self.accounts.tree(child).height + 1 for child in below], default=0), True
+        """Raise ENAMETOOLONG unless a directory has at most `levels` levels of directories below it.
 
-    def _require(self, account: Account, more: Cost, prefix: bytes, number: int, note: str = "") -> None:
+        A stored height is only an upper bound, and stays high after a deep subdirectory has left. So this searches a few
+        directories and lowers their heights. Because it changes accounts, call it after all other checks.
+        """
+        pending = [(ino, levels)]
+        searched = []
+        entries_left = _SEARCH_ENTRIES
+        while pending:
+            number, height_max = pending.pop()
+            if self.accounts.tree(number).height <= height_max:
+                continue
+            entries_left -= _SEARCH_DIRECTORY
+            entries = [
+                codec.decode_listing(value) for _, value in islice(self._txn.scan(keys.listings(number)), max(entries_left, 0))
+            ]
+            entries_left -= len(entries)
+            if height_max < 0 or entries_left <= 0:
+                raise FsError(errno.ENAMETOOLONG, f"the tree at directory {ino} would be too deep there; choose a higher place")
+            subdirs = [child for child, kind, _ in entries if stat.S_ISDIR(kind << 12)]
+            searched.append((self.accounts.tree(number), subdirs))
+            pending += [(child, height_max - 1) for child in subdirs]
+        for account, subdirs in reversed(searched):
+            account.height = max([self.accounts.tree(child).height + 1 for child in subdirs], default=0)
+            account.changed = True
+
+    def _require(self, account: Account, delta: Cost, prefix: bytes, number: int, note: str = "") -> None:
         limits = account.limits
         if limits is None:
             return
-        new_bytes, new_inodes = more.bytes, more.files + more.dirs
+        new_bytes, new_inodes = delta.bytes, delta.files + delta.dirs
         size, inodes = account.bytes + new_bytes, account.files + account.dirs + new_inodes
-        late = account.since_ns and self._now_ns - account.since_ns > limits.grace_s * _NS
-        what = _WHAT[prefix]
+        grace_expired = account.since_ns and self._now_ns - account.since_ns > limits.grace_s * _NS
+        kind = _ACCOUNT_KINDS[prefix]
         for used, added, hard, soft, unit in (
             (size, new_bytes, limits.bytes, limits.soft_bytes, "bytes"),
             (inodes, new_inodes, limits.inodes_max, limits.soft_inodes, "inodes"),
         ):
             if added > 0 and hard and used > hard:
-                raise FsError(errno.EDQUOT, f"{what} {number} may hold {hard} {unit}, it would hold {used}{note}")
-            if added > 0 and soft and late and used > soft:
+                raise FsError(errno.EDQUOT, f"{kind} {number} may hold {hard} {unit}, it would hold {used}{note}")
+            if added > 0 and soft and grace_expired and used > soft:
                 raise FsError(
-                    errno.EDQUOT, f"{what} {number} has been above its soft limit of {soft} {unit} for too long{note}"
+                    errno.EDQUOT, f"{kind} {number} has been above its soft limit of {soft} {unit} for too long{note}"
                 )
 
     def _require_volume(self, number: int, more_bytes: int, more_inodes: int) -> None:
-        held = self.accounts.volume(number)
-        settings = held.settings
-        if more_bytes > 0 and held.bytes + more_bytes > BYTES_MAX:
+        ledger = self.accounts.volume(number)
+        settings = ledger.settings
+        if more_bytes > 0 and ledger.bytes + more_bytes > BYTES_MAX:
             raise FsError(errno.ENOSPC, f"a volume holds at most {BYTES_MAX} bytes")
         if not (settings.capacity_inodes or settings.capacity_bytes):
             return
         inodes_max, bytes_max = settings.inodes_max, settings.capacity_bytes
         if (
             more_inodes
-            and 0 < inodes_max < held.inodes + more_inodes
+            and 0 < inodes_max < ledger.inodes + more_inodes
             and inodes_max < self.accounts.in_use(number).inodes + more_inodes
         ):
-            raise FsError(errno.ENOSPC, f"the volume holds its {inodes_max} inodes")
+            raise FsError(errno.ENOSPC, f"the volume has reached its limit of {inodes_max} inodes")
         if (
             more_bytes
-            and 0 < bytes_max < held.bytes + more_bytes
+            and 0 < bytes_max < ledger.bytes + more_bytes
             and bytes_max < self.accounts.in_use(number).bytes + more_bytes
         ):
-            raise FsError(errno.ENOSPC, f"the volume's capacity is {bytes_max} bytes, {held.bytes} are used")
+            raise FsError(errno.ENOSPC, f"the volume's capacity is {bytes_max} bytes, {ledger.bytes} are used")
 
-    # inodes, for volume and owners
+    # charging volumes and owners
 
     def add_inode(self, inode: Inode, parent: int = 0) -> None:
         """Charge a new inode, also to the directory `parent` if it has a name there."""
@@ -244,11 +260,12 @@ class UsageAccounting:
             budgets.drop(self._txn, inode.ino)
 
     def add_names(self, volume: int, count: int) -> None:
-        """Charge a volume for further names of files; a negative count credits it."""
-        held = self.accounts.volume(volume)
-        held.inodes, held.changed = held.inodes + count, True
-        if held.inodes < 0:
-            raise CorruptState(f"volume {volume} would hold {held.inodes} inodes")
+        """Charge a volume for additional hard links; a negative count credits it."""
+        ledger = self.accounts.volume(volume)
+        ledger.inodes += count
+        ledger.changed = True
+        if ledger.inodes < 0:
+            raise CorruptState(f"volume {volume} would hold {ledger.inodes} inodes")
 
     def charge_files(self, files: Sequence[Inode], sign: int = 1) -> Cost:
         """Charge new files to their volume and owners (-1: credit deleted ones), and return their cost for the caller to add to
@@ -259,9 +276,9 @@ class UsageAccounting:
             if inode.flags & TRASHED:
                 budgets.drop(self._txn, inode.ino)
         total = Cost()
-        for same in owners.values():
-            cost = Cost(sum([bytes_of(inode) for inode in same]), len(same), 0)
-            self.charge(same[0], cost, sign)
+        for owner_files in owners.values():
+            cost = Cost(sum([bytes_of(inode) for inode in owner_files]), len(owner_files), 0)
+            self.charge(owner_files[0], cost, sign)
             total = total.plus(cost)
         return total
 
@@ -270,10 +287,10 @@ class UsageAccounting:
         if old.uid != new.uid or old.gid != new.gid:
             self.charge(old, cost_of(old), -1)
             self.charge(new, cost_of(new), 1)
-        more = bytes_of(new) - bytes_of(old)
-        if not more:
+        growth = bytes_of(new) - bytes_of(old)
+        if not growth:
             return
-        cost = Cost(more, 0, 0)
+        cost = Cost(growth, 0, 0)
         # A new owner was charged the whole new cost above.
         if old.uid == new.uid and old.gid == new.gid:
             self.charge(new, cost, 1)
@@ -286,41 +303,45 @@ class UsageAccounting:
             self.removals.reweigh(new)
 
     def _change_links(self, inode: Inode) -> None:
-        """Charge the first directories of a file with several names, and leave the others to `recharge`."""
+        """Charge as many directories of a hard-linked file as one walk reaches, and leave the rest to `recharge`."""
         links, last = self._within_reach(inode.ino, 0)
         self._charge_links(inode, links)
         key = keys.backlog(inode.ino)
-        if (value := self._txn.get(key)) is not None:  # the round goes on, or frequent changes would keep it from ending
+        if (value := self._txn.get(key)) is not None:
+            # Keep the position and request another round. If each change restarted the round, frequent changes would keep it
+            # from ever finishing.
             self._txn.put(key, codec.encode_backlog(codec.decode_backlog(value)[0], again=True))
         elif last:
             self._txn.put(key, codec.encode_backlog(last, again=False))
 
     def recharge(self, inode: Inode, after: int) -> int:
-        """Charge the next directories of a file, from the one behind `after`. Returns the last of them; 0 if none follows.
-        ENOSPC beyond BYTES_MAX."""
+        """Charge the next batch of a hard-linked file's directories, starting after the directory `after`.
+
+        Return the last directory charged, or 0 if none remain. Raises ENOSPC if a usage would exceed BYTES_MAX.
+        """
         links, last = self._within_reach(inode.ino, after)
-        for number, cost in self.accounts.sums(_missing(links, bytes_of(inode))).items():
-            _require_countable(self.accounts.trees[number], cost)
+        for number, cost in self.accounts.sums(_outstanding_charges(links, bytes_of(inode))).items():
+            _require_no_overflow(self.accounts.trees[number], cost)
         self._charge_links(inode, links)
         return last
 
     def _within_reach(self, ino: int, after: int) -> tuple[dict[int, ChargedNames], int]:
-        """As many directories of a file as one walk reaches, from the one behind `after`; and the last, if more follow."""
-        known: dict[int, ChargedNames] = {}
+        """Return as many of a file's directories after `after` as one walk reaches, and the cursor for the rest (0 if none)."""
+        scanned: dict[int, ChargedNames] = {}
 
         def starts() -> Iterator[int]:
             for parent, names in links_of(self._txn, ino, after):
-                known[parent] = names
+                scanned[parent] = names
                 yield parent
 
-        links = {parent: known[parent] for parent, _ in ancestors.climb(starts(), self.accounts.parent_of)}
-        return links, max(links) if len(known) > len(links) else 0
+        links = {parent: scanned[parent] for parent, _ in ancestors.climb(starts(), self.accounts.parent_of)}
+        return links, max(links) if len(scanned) > len(links) else 0
 
     def _charge_links(self, inode: Inode, links: Mapping[int, ChargedNames]) -> None:
         size = bytes_of(inode)
-        missing = _missing(links, size)
-        self.add_to_directories(missing)
-        for parent, _ in missing:
+        charges = _outstanding_charges(links, size)
+        self.add_to_directories(charges)
+        for parent, _ in charges:
             self._txn.put(keys.link(inode.ino, parent), codec.encode_names(links[parent].number, size))
 
     def charge(self, inode: Inode, cost: Cost, sign: int = 1) -> None:
@@ -348,20 +369,20 @@ class UsageAccounting:
         """Add a cost to a directory and all above it (-1: subtract it)."""
         add(self.accounts.path(directory).values(), cost, sign)
 
-    def add_to_directories(self, places: Iterable[tuple[int, Cost]]) -> None:
+    def add_to_directories(self, charges: Iterable[tuple[int, Cost]]) -> None:
         """Add costs to many directories. Each directory above them is updated once."""
-        for number, cost in self.accounts.sums(places).items():
+        for number, cost in self.accounts.sums(charges).items():
             add((self.accounts.trees[number],), cost, 1)
 
     def above(self, directory: int) -> list[int]:
-        """The directory and all above it."""
+        """Return the inode numbers of the directory and its ancestors, from the bottom up."""
         return [*self.accounts.path(directory)]
 
-    def open_trees(self, opened: Sequence[tuple[int, int]]) -> None:
-        """Create the accounts of new directories. `opened`: each with its parent, from the top down."""
-        for ino, parent in opened:
+    def open_trees(self, directories: Sequence[tuple[int, int]]) -> None:
+        """Create the accounts of new directories, given as (inode, parent) pairs with parents before children."""
+        for ino, parent in directories:
             self.accounts.trees[ino] = Account((parent, 0, 0, 0, 0, 0, None, 0, False), changed=True)
-        for ino, _ in reversed(opened):
+        for ino, _ in reversed(directories):
             self.accounts.raise_heights(self.accounts.trees[ino])
 
     def move_tree(self, ino: int, parent: int, wall_ns: int) -> None:
@@ -387,7 +408,7 @@ class UsageAccounting:
     # storing
 
     def settle(self) -> None:
-        """Write all changes so far and forget all accounts. For a repair or a run, which change them in the state."""
+        """Write all changes so far and drop the cached accounts, so that a repair or a run can access them in the state."""
         self.close()
         self.accounts.forget()
         self.trash_places.clear()

@@ -22,11 +22,11 @@ from keelfs.core.txn import WriteTxn
 
 #: The id under which a volume stores the limits of new users and new groups: (uid_t) -1 is not a valid user.
 DEFAULT_ID: Final = 2**32 - 1
-#: The maximum for any account, limited or not: even the largest files can be allocated at no cost, and their sum must fit 64
-#: bits.
+#: The maximum usage of any account, even without a quota. Huge files can be preallocated almost for free, so without this limit
+#: their sum could overflow 64 bits.
 BYTES_MAX: Final = (1 << 63) - 1
 
-_PATHS_MAX: Final = 64  # per entry; each is as long as its directory is deep
+_PATHS_MAX: Final = 64  # paths cached per log entry; the size of each grows with its depth
 
 
 class Account:
@@ -40,7 +40,7 @@ class Account:
         self.changed = changed
 
     def kept(self, now_ns: int) -> KeptAccount:
-        """The account as stored. This also determines since when a soft limit is exceeded."""
+        """Return the account in its stored form, with the time since which a soft limit has been exceeded."""
         limits, since = self.limits, 0
         if limits is not None and exceeds_soft(limits, self.bytes, self.files + self.dirs):
             since = self.since_ns or now_ns
@@ -52,16 +52,18 @@ class Account:
 def add(accounts: Iterable[Account], cost: Cost, sign: int) -> None:
     """Add a cost to each account (-1: subtract it)."""
     more_bytes, files, dirs = sign * cost.bytes, sign * cost.files, sign * cost.dirs
-    for one in accounts:
-        one.bytes += more_bytes
-        one.files += files
-        one.changed = True
+    for account in accounts:
+        account.bytes += more_bytes
+        account.files += files
+        account.changed = True
         if dirs:
-            one.dirs += dirs
-            if dirs < 0 and one.height > one.dirs:
-                one.height = one.dirs
-        if (one.bytes | one.files | one.dirs) < 0:
-            raise CorruptState(f"an account would hold {one.bytes} bytes, {one.files} files, {one.dirs} directories")
+            account.dirs += dirs
+            if dirs < 0 and account.height > account.dirs:
+                account.height = account.dirs
+        if (account.bytes | account.files | account.dirs) < 0:
+            raise CorruptState(
+                f"an account would hold {account.bytes} bytes, {account.files} files, {account.dirs} directories"
+            )
 
 
 class VolumeAccount:
@@ -75,14 +77,14 @@ class VolumeAccount:
 
 
 class OpenAccounts:
-    """All accounts that one entry touches."""
+    """A write-back cache of the accounts that one log entry uses."""
 
     def __init__(self, txn: WriteTxn, now_ns: int) -> None:
         self._txn = txn
         self._now_ns = now_ns
         self.trees: dict[int, Account] = {}
         self.paths: dict[int, dict[int, Account]] = {}  # see `path`; cleared when a directory moves
-        self.walked = 0  # the levels of all paths that were asked for
+        self.walked = 0  # the total length of all requested paths, as a measure of work
         self._volumes: dict[int, VolumeAccount] = {}
         self._owners: dict[bytes, Account] = {}
         self._charged: dict[tuple[int, int, int], tuple[VolumeAccount, Account, Account]] = {}
@@ -90,45 +92,45 @@ class OpenAccounts:
     # reading
 
     def volume(self, number: int) -> VolumeAccount:
-        found = self._volumes.get(number)
-        if found is None:
+        account = self._volumes.get(number)
+        if account is None:
             value = self._txn.get(keys.ledger(number))
             if value is None:
                 raise CorruptState(f"volume {number} has no ledger")
-            found = self._volumes[number] = VolumeAccount(codec.ledger_fields(value))
-        return found
+            account = self._volumes[number] = VolumeAccount(codec.ledger_fields(value))
+        return account
 
     def tree(self, ino: int) -> Account:
-        found = self.trees.get(ino)
-        if found is None:
+        account = self.trees.get(ino)
+        if account is None:
             value = self._txn.get(keys.tree(ino))
             if value is None:
                 raise CorruptState(f"directory {ino} has no account")
-            found = self.trees[ino] = Account(codec.account_fields(value))
-        return found
+            account = self.trees[ino] = Account(codec.account_fields(value))
+        return account
 
     def owner(self, volume: int, prefix: bytes, number: int) -> Account:
         key = keys.owner(volume, prefix, number)
-        found = self._owners.get(key)
-        if found is None:
+        account = self._owners.get(key)
+        if account is None:
             value = self._txn.get(key)
             if value is not None:
-                found = Account(codec.account_fields(value))
+                account = Account(codec.account_fields(value))
             else:
                 limits = self.owner(volume, prefix, DEFAULT_ID).limits if number != DEFAULT_ID else None
-                found = Account((0, 0, 0, 0, 0, 0, limits, 0, limits is not None))
-            self._owners[key] = found
-        return found
+                account = Account((0, 0, 0, 0, 0, 0, limits, 0, limits is not None))
+            self._owners[key] = account
+        return account
 
     def of(self, inode: Inode) -> tuple[VolumeAccount, Account, Account]:
         """The accounts of the volume, the owner and the group."""
-        who = (inode.volume, inode.uid, inode.gid)
-        found = self._charged.get(who)
-        if found is None:
-            volume, uid, gid = who
-            found = (self.volume(volume), self.owner(volume, keys.USER, uid), self.owner(volume, keys.GROUP, gid))
-            self._charged[who] = found
-        return found
+        key = (inode.volume, inode.uid, inode.gid)
+        accounts = self._charged.get(key)
+        if accounts is None:
+            volume, uid, gid = key
+            accounts = (self.volume(volume), self.owner(volume, keys.USER, uid), self.owner(volume, keys.GROUP, gid))
+            self._charged[key] = accounts
+        return accounts
 
     def by_key(self, key: bytes) -> Account | None:
         """The account of a directory, user or group. None if the directory is gone."""
@@ -145,7 +147,7 @@ class OpenAccounts:
         return (self.trees.get(directory) or self.tree(directory)).parent
 
     def path(self, directory: int) -> dict[int, Account]:
-        """The accounts of a directory and all above it, upwards, by inode; none for 0."""
+        """Return the accounts of a directory and its ancestors by inode number, from the bottom up. Empty for directory 0."""
         path = self.paths.get(directory)
         if path is None:
             path, number = {}, directory
@@ -160,25 +162,28 @@ class OpenAccounts:
         self.walked += len(path)
         return path
 
-    def sums(self, places: Iterable[tuple[int, Cost]]) -> dict[int, Cost]:
-        """What these costs add to each directory, and to each one above them."""
+    def sums(self, charges: Iterable[tuple[int, Cost]]) -> dict[int, Cost]:
+        """Return the total that these (directory, cost) pairs add to each directory and each of their ancestors."""
         pending: dict[int, Cost] = {}
-        for place, cost in places:
-            pending[place] = pending[place].plus(cost) if place in pending else cost
+        for directory, cost in charges:
+            pending[directory] = pending[directory].plus(cost) if directory in pending else cost
         return ancestors.sums(pending, Cost.plus, self.parent_of, ancestors.UNLIMITED)
 
     def trash(self, volume: int) -> int:
+        """Return the inode number of the volume's `.trash`, or 0 if it has none."""
         value = self._txn.get(keys.trash(volume))
         return 0 if value is None else codec.decode_trash(value).ino
 
     def in_use(self, number: int) -> Usage:
-        """What counts against the capacity of a volume."""
-        held = self.volume(number)
-        used, trash = Usage(held.bytes, held.inodes), self.trash(number)
+        """Return the usage that counts against a volume's capacity."""
+        ledger = self.volume(number)
+        used = Usage(ledger.bytes, ledger.inodes)
+        trash = self.trash(number)
         if not trash:
             return used
-        kept = self.tree(trash)
-        return budgets.in_use(self._txn, number, used, held.settings.capacity, Usage(kept.bytes, kept.files + kept.dirs))
+        trash_account = self.tree(trash)
+        trash_usage = Usage(trash_account.bytes, trash_account.files + trash_account.dirs)
+        return budgets.in_use(self._txn, number, used, ledger.settings.capacity, trash_usage)
 
     # volumes, limits and heights
 
@@ -193,7 +198,7 @@ class OpenAccounts:
 
     def close_volume(self, number: int) -> None:
         """Delete the accounts and limits of a volume whose inodes are all gone, with those of its users and groups."""
-        self._owners = {key: one for key, one in self._owners.items() if not key.startswith(keys.owners(number))}
+        self._owners = {key: account for key, account in self._owners.items() if not key.startswith(keys.owners(number))}
         self._volumes.pop(number, None)
         self._charged.clear()
         for key in [key for key, _ in self._txn.scan(keys.owners(number))]:
@@ -214,7 +219,7 @@ class OpenAccounts:
             self._txn.put(key, codec.MARK)
 
     def limit_owner(self, volume: int, prefix: bytes, number: int, limits: Limits | None) -> None:
-        """Set the limits of a user or group, or (DEFAULT_ID) of new ones; None = the default limits."""
+        """Set the limits of a user or group, or with DEFAULT_ID the default limits. None reverts an owner to the default."""
         account = self.owner(volume, prefix, number)
         inherited = limits is None and number != DEFAULT_ID
         if inherited:
@@ -222,11 +227,13 @@ class OpenAccounts:
         account.limits, account.inherited, account.changed = limits, inherited, True
 
     def raise_heights(self, account: Account) -> None:
-        """Make every directory above this one higher than its subdirectory."""
+        """Raise the heights of a directory's ancestors, so that each exceeds the height of its subdirectory."""
         for _ in ancestors.LEVELS:
-            if not account.parent or (above := self.tree(account.parent)).height > account.height:
+            if not account.parent or (parent := self.tree(account.parent)).height > account.height:
                 return
-            above.height, above.changed, account = account.height + 1, True, above
+            parent.height = account.height + 1
+            parent.changed = True
+            account = parent
         raise CorruptState(f"directory {account.parent} is its own ancestor")
 
     # writing
@@ -247,8 +254,8 @@ class OpenAccounts:
 
     def forget(self) -> None:
         """Drop all accounts, so that they are read again."""
-        for kept in (self._volumes, self.trees, self.paths, self._owners, self._charged):
-            kept.clear()
+        for cache in (self._volumes, self.trees, self.paths, self._owners, self._charged):
+            cache.clear()
 
     def _write(self, key: bytes, account: Account) -> None:
         if account.limits is None:

@@ -1,7 +1,8 @@
-"""What was removed and still takes space, and the budgets that bound it (decision 0017).
+"""Removed inodes that still take space, and the budgets that limit them (decision 0017).
 
-A removed inode has left its quotas. Its *removal* record names the accounts that had limits then, and each of them has a
-*budget* record with the sum. So a tenant gains nothing by moving or removing a directory, or by quotas of its own below it.
+A removed inode no longer counts against its quotas. Its *removal* record lists the accounts that had limits when it was
+removed, and each of these has a *budget* record with the total. So a tenant cannot escape the limit by moving or removing a
+directory, or by setting its own quotas below it.
 
     stage    the inode                           counts in the budget of
     KEPT     is an entry of the trash            the volume and its accounts, each of which also queues it by age
@@ -10,11 +11,12 @@ A removed inode has left its quotas. Its *removal* record names the accounts tha
 
 Rules
  - The leader evicts the oldest entries of a budget that is exceeded, and of a volume that is above its capacity.
- - A removal is permanent if it is larger than a budget, or if a whole quota more than the budget still waits for eviction.
+ - A removal bypasses the trash if it is larger than a budget, or if eviction lags so far behind that the budget would be
+   exceeded by more than a whole quota.
  - Orphans may use the free part of a directory's budget, and at least a quarter of its quota. The rest counts as its usage.
- - What snapshots keep counts with the orphans. In a volume with a capacity, the budget of its root has the sum.
- - It does not count against a change from a journal. A mount has answered that already, and no headroom could cover it: one
-   written byte saves a whole chunk, and the file may have left the directory.
+ - Space that snapshots retain counts like orphans. In a volume with a capacity, the budget of its root has the total.
+ - That space does not count against a change from a journal. The mount has already reported success for the change, and no
+   headroom could cover it: writing one byte makes a snapshot save a whole chunk, and the file may have left the directory.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ NOTHING: Final = Usage(0, 0)
 
 _REMOVAL: Final = struct.Struct(">BBIQQQQ")
 _BUDGET: Final = struct.Struct(">BIQQQQQ")
-#: Follows a budget only if snapshots keep something.
+#: Appended to an encoded budget only if its `saved` is not zero.
 _SAVED: Final = struct.Struct(">QQ")
 _ACCOUNT_KEY_BYTES: Final = {keys.TREE: len(keys.tree(0)), keys.OWNER: len(keys.owner(0, keys.USER, 0))}
 
@@ -50,7 +52,11 @@ _STAGES: Final = tuple(Stage)
 
 
 class Removal(NamedTuple):
-    """A removal record. `turn` (its place in the queues) and `cookie` (its entry's) are set if KEPT. `accounts`: their keys."""
+    """The record of a removed inode that still takes space.
+
+    `accounts` has the keys of the accounts that pay for it. In the stage KEPT, `turn` is its position in the eviction queues,
+    and `cookie` the cookie of its entry in the trash.
+    """
 
     stage: Stage
     volume: int
@@ -61,14 +67,17 @@ class Removal(NamedTuple):
 
     @property
     def payers(self) -> tuple[bytes, ...]:
-        """The accounts in whose budgets it counts."""
+        """The keys of the accounts whose budgets are charged for the removal in its current stage."""
         volume = (keys.ledger(self.volume),)
         return (volume + self.accounts, volume, self.accounts)[self.stage]
 
 
 class Budget(NamedTuple):
-    """The usage of an account's removed files. `kept`: in the trash. `other`: a volume's detached trees, or a directory's
-    orphans. `turns`: how many removals a volume has queued. `saved`: the part of `other` that snapshots keep."""
+    """The usage of an account's removed files.
+
+    `kept` is the usage in the trash. `other` is the usage of a volume's detached trees, or of a directory's orphans, and
+    includes `saved`, which snapshots retain. `turns` counts the removals that a volume has ever queued.
+    """
 
     volume: int
     kept: Usage = NOTHING
@@ -76,28 +85,28 @@ class Budget(NamedTuple):
     turns: int = 0
     saved: Usage = NOTHING
 
-    def plus(self, stage: Stage, more: Usage, sign: int = 1) -> Budget:
+    def plus(self, stage: Stage, delta: Usage, sign: int = 1) -> Budget:
         if stage is Stage.KEPT:
-            return Budget(self.volume, plus(self.kept, more, sign), self.other, self.turns, self.saved)
-        return Budget(self.volume, self.kept, plus(self.other, more, sign), self.turns, self.saved)
+            return Budget(self.volume, plus(self.kept, delta, sign), self.other, self.turns, self.saved)
+        return Budget(self.volume, self.kept, plus(self.other, delta, sign), self.turns, self.saved)
 
-    def plus_saved(self, more: Usage, sign: int = 1) -> Budget:
-        return Budget(self.volume, self.kept, plus(self.other, more, sign), self.turns, plus(self.saved, more, sign))
+    def plus_saved(self, delta: Usage, sign: int = 1) -> Budget:
+        return Budget(self.volume, self.kept, plus(self.other, delta, sign), self.turns, plus(self.saved, delta, sign))
 
     @property
     def is_void(self) -> bool:
         return self[1:] == (NOTHING, NOTHING, 0, NOTHING)
 
 
-def plus(one: Usage, other: Usage, sign: int = 1) -> Usage:
-    return Usage(one[0] + sign * other[0], one[1] + sign * other[1])
+def plus(base: Usage, delta: Usage, sign: int = 1) -> Usage:
+    return Usage(base[0] + sign * delta[0], base[1] + sign * delta[1])
 
 
 # --- values -------------------------------------------------------------------------------------------------------------
 
 
-def encode_removal(one: Removal) -> bytes:
-    return _REMOVAL.pack(codec.VERSION, *one[:4], *one.weight) + b"".join(one.accounts)
+def encode_removal(removal: Removal) -> bytes:
+    return _REMOVAL.pack(codec.VERSION, *removal[:4], *removal.weight) + b"".join(removal.accounts)
 
 
 def decode_removal(value: bytes) -> Removal:
@@ -114,11 +123,11 @@ def decode_removal(value: bytes) -> Removal:
     return Removal(_STAGES[stage], volume, turn, cookie, Usage(size, inodes), tuple(accounts))
 
 
-def encode_budget(one: Budget) -> bytes:
-    if min(*one.kept, *one.other, *one.saved) < 0:
-        raise CorruptState(f"a budget would be {one}")
-    saved = b"" if one.saved == NOTHING else _SAVED.pack(*one.saved)
-    return _BUDGET.pack(codec.VERSION, one.volume, *one.kept, *one.other, one.turns) + saved
+def encode_budget(budget: Budget) -> bytes:
+    if min(*budget.kept, *budget.other, *budget.saved) < 0:
+        raise CorruptState(f"a budget would be {budget}")
+    saved = b"" if budget.saved == NOTHING else _SAVED.pack(*budget.saved)
+    return _BUDGET.pack(codec.VERSION, budget.volume, *budget.kept, *budget.other, budget.turns) + saved
 
 
 def decode_budget(value: bytes) -> Budget:
@@ -148,7 +157,7 @@ def volume_of(value: bytes) -> int:
 
 
 def limits_of(txn: ReadTxn, account: bytes) -> Limits | None:
-    """The limits of a directory, user or group, between entries. A user who owns nothing has the default limits."""
+    """The limits of a directory, user or group, between log entries. A user who owns nothing has the default limits."""
     value = txn.get(account)
     if value is None and account[:1] == keys.OWNER:
         value = txn.get(account[:-4] + b"\xff" * 4)  # accounts.DEFAULT_ID
@@ -156,14 +165,14 @@ def limits_of(txn: ReadTxn, account: bytes) -> Limits | None:
 
 
 def oldest(txn: ReadTxn, account: bytes, after: int = 0) -> Iterator[tuple[int, int]]:
-    """The turn and inode of an account's entries in the trash, oldest first, after a turn."""
+    """Yield (turn, inode number) for an account's trash entries after the turn `after`, oldest first."""
     for key, value in txn.scan(keys.queue(account), keys.queued(account, after)):
         yield keys.number_at(key, len(key) - 8), codec.decode_counter(value)
 
 
 def excess(used: Usage, allowed: Usage) -> Usage:
     """The usage beyond each limit. A limit of 0 allows everything."""
-    return Usage(*[max(one - limit, 0) if limit else 0 for one, limit in zip(used, allowed, strict=True)])
+    return Usage(*[max(amount - limit, 0) if limit else 0 for amount, limit in zip(used, allowed, strict=True)])
 
 
 def takes(budget: Budget, limits: Limits, weight: Usage) -> bool:
@@ -173,83 +182,96 @@ def takes(budget: Budget, limits: Limits, weight: Usage) -> bool:
 
 
 def overhang(budget: Budget, limits: Limits, more_bytes: int = 0) -> Usage:
-    """How much of a directory's orphans counts as its usage, if they grow by `more_bytes`."""
+    """Return the part of a directory's orphans that counts against its quota, after they grow by `more_bytes`."""
     orphans = plus(budget.other, Usage(more_bytes, 0))
-    rows = zip(orphans, budget.kept, limits.budget, limits.quota, strict=True)
-    return Usage(*[max(held - max(allowed - kept, (quota + 3) // 4), 0) if quota else 0 for held, kept, allowed, quota in rows])
+    amounts = []
+    for in_orphans, in_trash, budget_limit, quota in zip(orphans, budget.kept, limits.budget, limits.quota, strict=True):
+        allowance = max(budget_limit - in_trash, (quota + 3) // 4)
+        amounts.append(max(in_orphans - allowance, 0) if quota else 0)
+    return Usage(*amounts)
 
 
 def kept_text(budget: Budget) -> str:
     return f"snapshots and removed open files keep {budget.other.bytes} bytes and {budget.other.inodes} inodes"
 
 
-def in_use(txn: ReadTxn, volume: int, held: Usage, capacity: Usage, trash: Usage) -> Usage:
-    """The part of what a volume holds that counts against its capacity: not its trash, nor the trees that are being deleted.
-    These may exceed the capacity by as much again while the leader evicts them."""
-    free = plus(trash, of_account(txn, keys.ledger(volume)).other)
-    rows = zip(held, free, capacity, strict=True)
-    return Usage(*[max(used - (min(spare, limit) if limit else spare), 0) for used, spare, limit in rows])
+def in_use(txn: ReadTxn, volume: int, total: Usage, capacity: Usage, trash: Usage) -> Usage:
+    """Return the part of a volume's usage that counts against its capacity.
+
+    The trash and the trees that are being deleted are exempt, up to the size of the capacity. So the volume may hold twice its
+    capacity while the leader evicts them.
+    """
+    reclaimable = plus(trash, of_account(txn, keys.ledger(volume)).other)
+    rows = zip(total, reclaimable, capacity, strict=True)
+    return Usage(*[max(used - (min(exempt, limit) if limit else exempt), 0) for used, exempt, limit in rows])
 
 
 # --- writing ------------------------------------------------------------------------------------------------------------
 
 
-def add(txn: WriteTxn, ino: int, one: Removal) -> None:
-    """Record a removal. A kept one gets the next turn."""
-    payers = one.accounts if one.stage is Stage.KEPT else one.payers
-    if one.stage is Stage.KEPT:
-        ledger = keys.ledger(one.volume)
-        one = Removal(Stage.KEPT, one.volume, _count_in_volume(txn, one, ledger, 1), *one[3:])
+def add(txn: WriteTxn, ino: int, removal: Removal) -> None:
+    """Record a removal. In the stage KEPT, it is also appended to the eviction queues."""
+    payers = removal.accounts if removal.stage is Stage.KEPT else removal.payers
+    if removal.stage is Stage.KEPT:
+        ledger = keys.ledger(removal.volume)
+        turn = _count_in_volume(txn, removal, ledger, 1)
+        removal = Removal(Stage.KEPT, removal.volume, turn, *removal[3:])
         for account in (ledger, *payers):
-            txn.put(keys.queued(account, one.turn), codec.encode_counter(ino))
-    txn.put(keys.removal(ino), encode_removal(one))
-    _count(txn, one, payers, one.weight, 1)
+            txn.put(keys.queued(account, removal.turn), codec.encode_counter(ino))
+    txn.put(keys.removal(ino), encode_removal(removal))
+    _count(txn, removal, payers, removal.weight, 1)
 
 
 def drop(txn: WriteTxn, ino: int) -> Removal | None:
     """Delete the record of an inode's removal, if it has one, and return it."""
-    one = find(txn, ino)
-    if one is None:
+    removal = find(txn, ino)
+    if removal is None:
         return None
-    payers = one.accounts if one.stage is Stage.KEPT else one.payers
-    if one.stage is Stage.KEPT:
-        _count_in_volume(txn, one, ledger := keys.ledger(one.volume), -1)
+    payers = removal.accounts if removal.stage is Stage.KEPT else removal.payers
+    if removal.stage is Stage.KEPT:
+        ledger = keys.ledger(removal.volume)
+        _count_in_volume(txn, removal, ledger, -1)
         for account in (ledger, *payers):
-            txn.delete(keys.queued(account, one.turn))
+            txn.delete(keys.queued(account, removal.turn))
     txn.delete(keys.removal(ino))
-    _count(txn, one, payers, one.weight, -1)
-    return one
+    _count(txn, removal, payers, removal.weight, -1)
+    return removal
 
 
-def reweigh(txn: WriteTxn, ino: int, one: Removal, weight: Usage) -> None:
-    if weight != one.weight:
-        txn.put(keys.removal(ino), encode_removal(one._replace(weight=weight)))
-        _count(txn, one, one.payers, plus(weight, one.weight, -1), 1)
+def reweigh(txn: WriteTxn, ino: int, removal: Removal, weight: Usage) -> None:
+    if weight != removal.weight:
+        txn.put(keys.removal(ino), encode_removal(removal._replace(weight=weight)))
+        _count(txn, removal, removal.payers, plus(weight, removal.weight, -1), 1)
 
 
 def charge(txn: WriteTxn, volume: int, accounts: Iterable[bytes], weight: Usage, sign: int) -> None:
-    """Count what a snapshot keeps. It counts as an orphan does."""
+    """Charge the space that a snapshot retains to the budgets of these accounts, where it counts like orphans."""
     for account in accounts:
         _store(txn, account, of_account(txn, account, volume).plus_saved(weight, sign))
 
 
-def _count_in_volume(txn: WriteTxn, kept: Removal, ledger: bytes, sign: int) -> int:
-    """Count an entry that enters (1) or leaves (-1) a volume's trash, and return the last turn. Every removal does this, so it
-    builds no Budget."""
-    value = txn.get(key := keys.budget(ledger)) or encode_budget(Budget(kept.volume))
+def _count_in_volume(txn: WriteTxn, removal: Removal, ledger: bytes, sign: int) -> int:
+    """Count an entry that enters (`sign` 1) or leaves (-1) a volume's trash, and return the last turn.
+
+    This runs for every removal, so for speed it updates the encoded value without building a Budget.
+    """
+    key = keys.budget(ledger)
+    value = txn.get(key) or encode_budget(Budget(removal.volume))
     if len(value) != _BUDGET.size or value[0] != codec.VERSION:
         raise CorruptState("not a volume's budget")
     _, volume, size, inodes, *other, turns = _BUDGET.unpack(value)
-    size, inodes, turns = size + sign * kept.weight.bytes, inodes + sign * kept.weight.inodes, turns + (sign > 0)
+    size += sign * removal.weight.bytes
+    inodes += sign * removal.weight.inodes
+    turns += sign > 0
     if size < 0 or inodes < 0:
         raise CorruptState(f"the trash would have {size} bytes and {inodes} inodes")
     txn.put(key, _BUDGET.pack(codec.VERSION, volume, size, inodes, *other, turns))
     return int(turns)
 
 
-def _count(txn: WriteTxn, one: Removal, accounts: Iterable[bytes], weight: Usage, sign: int) -> None:
+def _count(txn: WriteTxn, removal: Removal, accounts: Iterable[bytes], weight: Usage, sign: int) -> None:
     for account in accounts:
-        _store(txn, account, of_account(txn, account, one.volume).plus(one.stage, weight, sign))
+        _store(txn, account, of_account(txn, account, removal.volume).plus(removal.stage, weight, sign))
 
 
 def _store(txn: WriteTxn, account: bytes, budget: Budget) -> None:

@@ -1,5 +1,6 @@
-"""Queries on accounts: usage, limits and headroom. Pure functions over a ReadTxn, for use between entries; accounting.py makes
-changes.
+"""Queries on accounts: usage, limits and headroom.
+
+These are pure functions over a ReadTxn, for use between log entries. accounting.py makes the changes.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from keelfs.core.space import budgets
 from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.txn import ReadTxn
 
-#: From this share of a hard limit on, views and events call it nearly full.
+#: Views and events report an account as nearly full once it uses this fraction of a hard limit.
 NEARLY_FULL: Final = 0.9
 _NS: Final = 1_000_000_000
 NOTHING: Final = codec.KeptAccount(0, 0, 0, 0, None, 0, False)
 
 
 class Gauge(NamedTuple):
-    """A limit and its usage. `total` 0: no limit; then `used` is the usage of the whole volume."""
+    """A limit and its usage. If `total` is 0, there is no limit, and `used` is the usage of the whole volume."""
 
     total: int
     used: int
@@ -40,7 +41,7 @@ class Gauge(NamedTuple):
 
 
 class Headroom(NamedTuple):
-    """What is left below limits; None = no limit."""
+    """The bytes and inodes that remain until a limit is reached. None means no limit."""
 
     bytes: int | None
     inodes: int | None
@@ -66,22 +67,24 @@ def of_owner(txn: ReadTxn, volume: int, kind: bytes, number: int) -> KeptAccount
 
 
 def owners(txn: ReadTxn, volume: int, kind: bytes, after: int = -1) -> Iterator[tuple[int, KeptAccount]]:
-    """Every user or group that has usage or limits, by number, greater than `after`. DEFAULT_ID comes last, with the limits of
-    new ones."""
+    """Yield (ID, account) for each user or group that has usage or limits, in order of ID, starting after `after`.
+
+    DEFAULT_ID comes last, with the default limits.
+    """
     prefix = keys.owners(volume) + kind
     for key, value in txn.scan(prefix, keys.owner(volume, kind, after) if after >= 0 else b""):
         yield keys.short_at(key, len(prefix)), codec.decode_account(value)
 
 
 def limited_directories(txn: ReadTxn, volume: int, after: int = 0) -> Iterator[tuple[int, KeptAccount]]:
-    """Every directory with limits, by number, greater than `after`."""
+    """Yield (inode number, account) for each directory with limits, in order of number, starting after `after`."""
     for key, _ in txn.scan(keys.limiteds(volume), keys.limited(volume, after)):
         ino = keys.number_at(key, 5)
         yield ino, of_directory(txn, ino)
 
 
 def above(txn: ReadTxn, directory: int) -> Iterator[tuple[int, KeptAccount]]:
-    """The directory and all above it, up to the root."""
+    """Yield (inode number, account) for the directory and each ancestor, up to the root."""
     number = directory
     for _ in ancestors.LEVELS:
         if not number:
@@ -93,19 +96,21 @@ def above(txn: ReadTxn, directory: int) -> Iterator[tuple[int, KeptAccount]]:
 
 
 def limits_above(txn: ReadTxn, directories: Iterable[int]) -> list[tuple[int, KeptAccount]]:
-    """The accounts with limits of these directories and those above them, each once, as far as one walk reaches
-    (ancestors.py). Those of the first directory come first, upwards."""
-    found = []
+    """Return (inode number, account) for each of these directories and their ancestors that has limits.
+
+    The walk is bounded (ancestors.py). Each account appears once, starting with the first directory and going upwards.
+    """
+    limited = []
 
     def parent_of(number: int) -> int:
         account = of_directory(txn, number)
         if account.limits is not None:
-            found.append((number, account))
+            limited.append((number, account))
         return account.parent
 
     for _ in ancestors.climb(directories, parent_of):
         pass
-    return found
+    return limited
 
 
 def headroom(account: KeptAccount, now_ns: int) -> Headroom:
@@ -114,9 +119,9 @@ def headroom(account: KeptAccount, now_ns: int) -> Headroom:
     if limits is None:
         return Headroom(None, None)
     # A soft limit acts as a hard one once it has been exceeded for longer than the grace period. A limit of 0 means none.
-    late = account.since_ns and now_ns - account.since_ns > limits.grace_s * _NS
-    size = min(filter(None, (limits.bytes, limits.soft_bytes if late else 0)), default=None)
-    inodes = min(filter(None, (limits.inodes_max, limits.soft_inodes if late else 0)), default=None)
+    grace_expired = account.since_ns and now_ns - account.since_ns > limits.grace_s * _NS
+    size = min(filter(None, (limits.bytes, limits.soft_bytes if grace_expired else 0)), default=None)
+    inodes = min(filter(None, (limits.inodes_max, limits.soft_inodes if grace_expired else 0)), default=None)
     return Headroom(
         None if size is None else max(size - account.bytes, 0),
         None if inodes is None else max(inodes - account.files - account.dirs, 0),
@@ -128,19 +133,21 @@ def in_use(txn: ReadTxn, volume: int) -> codec.Ledger:
     return without_trash(txn, volume, ledger(txn, volume))
 
 
-def without_trash(txn: ReadTxn, volume: int, held: codec.Ledger) -> codec.Ledger:
+def without_trash(txn: ReadTxn, volume: int, full_ledger: codec.Ledger) -> codec.Ledger:
     """Subtract the trash's usage from a ledger that the caller has read."""
-    kept = txn.get(keys.trash(volume))
-    value = None if kept is None else txn.get(keys.tree(codec.decode_trash(kept).ino))
+    trash_record = txn.get(keys.trash(volume))
+    value = None if trash_record is None else txn.get(keys.tree(codec.decode_trash(trash_record).ino))
     if value is None:
-        return held
+        return full_ledger
     trash = codec.decode_account(value)
-    used = budgets.in_use(txn, volume, held.usage, held.settings.capacity, Usage(trash.bytes, trash.files + trash.dirs))
-    return codec.Ledger(used, held.settings)
+    used = budgets.in_use(
+        txn, volume, full_ledger.usage, full_ledger.settings.capacity, Usage(trash.bytes, trash.files + trash.dirs)
+    )
+    return codec.Ledger(used, full_ledger.settings)
 
 
 def with_orphans(txn: ReadTxn, ino: int, account: KeptAccount) -> KeptAccount:
-    """A directory's account, with those of its orphans that count as its usage (budgets.py)."""
+    """Return a directory's account plus the orphans that count against its quota (budgets.py)."""
     if account.limits is None or (value := txn.get(keys.budget(keys.tree(ino)))) is None:
         return account
     size, inodes = budgets.overhang(budgets.decode_budget(value), account.limits)
@@ -156,11 +163,14 @@ def headroom_of_volume(txn: ReadTxn, volume: int) -> Headroom:
 
 
 def gauges(txn: ReadTxn, inode: Inode, uid: int = DEFAULT_ID, gid: int = DEFAULT_ID) -> tuple[Gauge, Gauge]:
-    """The bytes and inodes that df(1) shows for an inode: the hard limit that leaves least. It compares the limits of the
-    volume, the directory and those above it, the caller, and the group of the caller's new files. DEFAULT_ID: no caller."""
+    """Return the gauges of bytes and inodes that df(1) shows for an inode: for each, the hard limit with the least headroom.
+
+    The candidates are the volume, the directory and its ancestors, the caller, and the group of the caller's new files. If
+    `uid` or `gid` is DEFAULT_ID, the last two are left out.
+    """
     (used, inodes), settings = in_use(txn, inode.volume)
     size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.inodes_max, inodes)
-    accounts = [with_orphans(txn, number, held) for number, held in limits_above(txn, _places(txn, inode))]
+    accounts = [with_orphans(txn, number, account) for number, account in limits_above(txn, _charged_directories(txn, inode))]
     if DEFAULT_ID not in (uid, gid):
         gid = inode.gid if inode.is_dir and inode.mode & stat.S_ISGID else gid
         accounts += of_owner(txn, inode.volume, keys.USER, uid), of_owner(txn, inode.volume, keys.GROUP, gid)
@@ -171,13 +181,13 @@ def gauges(txn: ReadTxn, inode: Inode, uid: int = DEFAULT_ID, gid: int = DEFAULT
     return size, count
 
 
-def _places(txn: ReadTxn, inode: Inode) -> Iterable[int]:
+def _charged_directories(txn: ReadTxn, inode: Inode) -> Iterable[int]:
     """The directories whose limits apply to an inode, without those above them. A removed directory has no account."""
     return (inode.ino,) if inode.is_dir and inode.nlink else parents_of(txn, inode)
 
 
-def _tighter(one: Gauge, other: Gauge) -> Gauge:
-    return other if other.total and (not one.total or other.left < one.left) else one
+def _tighter(current: Gauge, candidate: Gauge) -> Gauge:
+    return candidate if candidate.total and (not current.total or candidate.left < current.left) else current
 
 
 class ByteLimit(NamedTuple):
@@ -190,14 +200,19 @@ class ByteLimit(NamedTuple):
 def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, ByteLimit]:
     """The accounts that currently limit the bytes of a file, by key. A directory is charged once for each directory at or
     below it that has a name of the file."""
-    found: dict[bytes, int | None] = {keys.ledger(inode.volume): headroom_of_volume(txn, inode.volume).bytes}
-    for kind, number in () if inode.flags & UNOWNED else ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
-        found[keys.owner(inode.volume, kind, number)] = headroom(of_owner(txn, inode.volume, kind, number), now_ns).bytes
-    limits = {key: ByteLimit(left, 1) for key, left in found.items() if left is not None}
+    headrooms: dict[bytes, int | None] = {keys.ledger(inode.volume): headroom_of_volume(txn, inode.volume).bytes}
+    if not inode.flags & UNOWNED:
+        for kind, number in ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
+            account = of_owner(txn, inode.volume, kind, number)
+            headrooms[keys.owner(inode.volume, kind, number)] = headroom(account, now_ns).bytes
+    limits = {key: ByteLimit(bytes_left, 1) for key, bytes_left in headrooms.items() if bytes_left is not None}
     account_of = functools.cache(functools.partial(of_directory, txn))
-    places = dict.fromkeys(parents_of(txn, inode), 1)
-    for number, times in ancestors.sums(places, operator.add, lambda number: account_of(number).parent).items():
+    parents = dict.fromkeys(parents_of(txn, inode), 1)
+    for number, times in ancestors.sums(parents, operator.add, lambda number: account_of(number).parent).items():
         account = account_of(number)
-        if account.limits is not None and (left := headroom(with_orphans(txn, number, account), now_ns).bytes) is not None:
-            limits[keys.tree(number)] = ByteLimit(left, times)
+        if (
+            account.limits is not None
+            and (bytes_left := headroom(with_orphans(txn, number, account), now_ns).bytes) is not None
+        ):
+            limits[keys.tree(number)] = ByteLimit(bytes_left, times)
     return limits

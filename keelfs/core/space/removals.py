@@ -26,14 +26,14 @@ def _directories(removal: Removal) -> tuple[bytes, ...]:
 
 
 class Removals:
-    """The removed inodes, as one entry sees them."""
+    """The accounting of removed inodes during one log entry."""
 
     def __init__(self, txn: WriteTxn, accounts: OpenAccounts) -> None:
         self._txn = txn
         self._accounts = accounts
 
     def limited_above(self, volume: int, directory: int) -> tuple[bytes, ...]:
-        """The keys of the directories whose budgets pay for what is removed from this one."""
+        """Return the account keys of the directories whose budgets pay for removals from `directory`."""
         path = self._accounts.path(directory)
         if (removal := self._removal_above(volume, path, detached=True)) is not None:
             return _directories(removal)
@@ -46,16 +46,21 @@ class Removals:
         if user.limits is None and group.limits is None:
             return ()
         rows = ((user, keys.USER, inode.uid), (group, keys.GROUP, inode.gid))
-        return tuple([keys.owner(inode.volume, kind, number) for one, kind, number in rows if one.limits is not None])
+        return tuple([keys.owner(inode.volume, kind, number) for account, kind, number in rows if account.limits is not None])
 
     def may_keep(self, inode: Inode, accounts: Iterable[bytes]) -> bool:
-        """Whether the budgets of these accounts take the inode, with its contents."""
+        """Whether the budgets of these accounts have room for the inode and its contents."""
         weight = self._weight(inode)
-        limits = [(key, one.limits) for key in accounts if (one := self._accounts.by_key(key)) is not None]
-        return all(one is None or budgets.takes(budgets.of_account(self._txn, key), one, weight) for key, one in limits)
+        limits_by_key = [(key, account.limits) for key in accounts if (account := self._accounts.by_key(key)) is not None]
+        return all(
+            limits is None or budgets.takes(budgets.of_account(self._txn, key), limits, weight) for key, limits in limits_by_key
+        )
 
     def require_room(self, inode: Inode, parent: int) -> None:
-        """Check that the trash takes an inode from `parent` without evicting anything: EDQUOT if not now, EFBIG if never."""
+        """Check that the trash has room for an inode from `parent` without evicting anything.
+
+        Raises EDQUOT if a budget is too full at present, and EFBIG if the inode is larger than a whole budget.
+        """
         weight = self._weight(inode)
         for key in self.limited_above(inode.volume, parent) + self.limited_owners(inode):
             if (account := self._accounts.by_key(key)) is None or account.limits is None:
@@ -66,13 +71,13 @@ class Removals:
                 raise FsError(errno.EDQUOT, "a budget of the trash is full")
 
     def is_overdrawn(self, key: bytes) -> bool:
-        """Whether what a directory's orphans and snapshots keep takes it beyond its quota."""
+        """Whether a directory exceeds its quota once the space retained by its orphans and snapshots is counted."""
         account = self._accounts.by_key(key)
         if account is None or account.limits is None:
             return False
-        over = budgets.overhang(budgets.of_account(self._txn, key), account.limits)
-        total = budgets.plus(Usage(account.bytes, account.files + account.dirs), over)
-        return any(map(min, over, budgets.excess(total, account.limits.quota)))
+        overhang = budgets.overhang(budgets.of_account(self._txn, key), account.limits)
+        total = budgets.plus(Usage(account.bytes, account.files + account.dirs), overhang)
+        return any(map(min, overhang, budgets.excess(total, account.limits.quota)))
 
     def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
         """Charge an inode that has entered the trash to its budgets instead of its owners. Returns the changed inode."""
@@ -85,7 +90,7 @@ class Removals:
         return self._set_trashed(inode, False) if inode.flags & TRASHED else inode
 
     def _set_trashed(self, inode: Inode, is_trashed: bool) -> Inode:
-        """Change the flag TRASHED, and take the inode from its owners' accounts or give it back."""
+        """Set or clear the flag TRASHED, and credit or charge the accounts of the inode's owners accordingly."""
         add(self._accounts.of(inode)[1:], cost_of(inode), -1 if is_trashed else 1)
         fields: list[int] = [*inode]
         fields[AT.flags] = inode.flags | TRASHED if is_trashed else inode.flags & ~TRASHED
@@ -94,7 +99,8 @@ class Removals:
     def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
         """Account for a new orphan, or the top of a detached tree, that was in `parent`. Returns the changed inode."""
         if inode.flags & TRASHED and (removal := budgets.drop(self._txn, inode.ino)) is not None:
-            accounts, inode = _directories(removal), self._set_trashed(inode, False)
+            accounts = _directories(removal)
+            inode = self._set_trashed(inode, False)
         else:
             accounts = self.limited_above(inode.volume, parent)
         if accounts or stage is Stage.LEAVING:
@@ -124,46 +130,47 @@ class Removals:
     def _weight(self, inode: Inode) -> Usage:
         cost = cost_of(inode)
         if inode.nlink and inode.is_dir:
-            below = self._accounts.tree(inode.ino)
-            cost = cost.plus(Cost(below.bytes, below.files, below.dirs))
+            account = self._accounts.tree(inode.ino)
+            cost = cost.plus(Cost(account.bytes, account.files, account.dirs))
         return Usage(cost.bytes, cost.files + cost.dirs)
 
     def _removal_above(self, volume: int, path: dict[int, Account], *, detached: bool) -> Removal | None:
-        """The record of the tree in the trash, or (`detached`) of the detached tree, that a directory is in."""
+        """Return the removal record of the trash entry that contains a directory. With `detached`, detached trees count too."""
         top = next(reversed(path), 0)
         if top != self._accounts.trash(volume) and not (detached and self._txn.get(keys.removal(top)) is not None):
             return None
-        found = [budgets.find(self._txn, ino) for ino in [*path][-_ENTRY_LEVELS:]]
-        return next(filter(None, found), None)
+        records = [budgets.find(self._txn, ino) for ino in [*path][-_ENTRY_LEVELS:]]
+        return next(filter(None, records), None)
 
     def budget(self, account: bytes, is_journaled: bool) -> budgets.Budget | None:
-        """An account's budget as it counts against an item. `is_journaled`: that comes from a mount's journal."""
+        """Return an account's budget. For a change from a mount's journal, the space that snapshots retain is left out."""
         if (value := self._txn.get(keys.budget(account))) is None:
             return None
         budget = budgets.decode_budget(value)
         return budget.plus_saved(budget.saved, -1) if is_journaled else budget
 
     def require_growth(self, inode: Inode, more_bytes: int, is_journaled: bool) -> None:
-        """Check that a file may grow, if it was removed."""
+        """Raise EDQUOT if the file was removed, and growing it by `more_bytes` would exceed one of its former quotas."""
         if inode.flags & TRASHED or not inode.nlink:
             removals = [budgets.find(self._txn, inode.ino)]
         elif not self._accounts.trash(inode.volume):
             return
         elif inode.parent:
             removals = [self._removal_above(inode.volume, self._accounts.path(inode.parent), detached=False)]
-        else:  # an entry of the trash is near the top of the first chain that leads to it
+        else:  # hard links: a trash entry is among the top levels of the first chain of ancestors that reaches it
             chains = [
                 chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(self._txn, inode), self._accounts.parent_of)
             ]
             has_trash = self._accounts.trash(inode.volume) in [chain[-1] for chain in chains if chain]
-            found = [budgets.find(self._txn, ino) for chain in chains for ino in chain] if has_trash else []
-            removals = [one for one in found if one is not None and one.stage is Stage.KEPT]
+            records = [budgets.find(self._txn, ino) for chain in chains for ino in chain] if has_trash else []
+            removals = [record for record in records if record is not None and record.stage is Stage.KEPT]
         for key in {key for removal in removals if removal is not None for key in removal.accounts}:
-            account, budget = self._accounts.by_key(key), self.budget(key, is_journaled) or budgets.Budget(inode.volume)
+            account = self._accounts.by_key(key)
+            budget = self.budget(key, is_journaled) or budgets.Budget(inode.volume)
             if account is not None and (limits := account.limits) is not None and limits.quota.bytes:
                 unevicted = budgets.excess(budget.kept, limits.budget).bytes if inode.nlink else 0
-                over = budgets.overhang(budget, limits, more_bytes + unevicted).bytes
-                if over and account.bytes + over > limits.quota.bytes:
+                overhang = budgets.overhang(budget, limits, more_bytes + unevicted).bytes
+                if overhang and account.bytes + overhang > limits.quota.bytes:
                     raise FsError(
                         errno.EDQUOT, f"removed files that are still open exceed a quota of {limits.quota.bytes} bytes"
                     )

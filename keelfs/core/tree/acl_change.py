@@ -29,27 +29,27 @@ def require_support(txn: ReadTxn, inode: Inode) -> None:
     if inode.is_symlink:
         raise FsError(errno.EOPNOTSUPP, "a symbolic link has no ACL")
     if not usage.ledger(txn, inode.volume).settings.acl:
-        raise FsError(errno.EOPNOTSUPP, "the volume has ACLs off")
+        raise FsError(errno.EOPNOTSUPP, "ACLs are disabled for this volume")
 
 
 def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr | RemoveXattr, value: bytes) -> Inode:
     """Set one of the inode's ACLs, or remove it if `value` is empty. Stores and returns the changed inode."""
-    wanted = acl.decode(value) if value else ()
+    new_acl = acl.decode(value) if value else ()
     require_unprotected(inode)
     require_support(txn, inode)
-    if op.name == acl.DEFAULT and wanted and not inode.is_dir:
+    if op.name == acl.DEFAULT and new_acl and not inode.is_dir:
         raise FsError(errno.EACCES, f"inode {inode.ino} is not a directory: it has no default ACL")
     require_owner(inode, op.cred)
     require_as_checked(inode, op.checked)
-    if not wanted:
+    if not new_acl:
         return _replace(txn, ctx, inode, op.name, None, inode.mode) if number_of(inode, op.name) else inode
-    acl.require_valid(wanted)
+    acl.require_valid(new_acl)
     if op.name == acl.DEFAULT:
-        return _replace(txn, ctx, inode, op.name, wanted, inode.mode)
-    mode = inode.mode & ~0o777 | acl.mode_bits(wanted)
+        return _replace(txn, ctx, inode, op.name, new_acl, inode.mode)
+    mode = inode.mode & ~0o777 | acl.mode_bits(new_acl)
     if op.checked.clears_setgid or not may_set_setgid(inode.gid, op.cred):
         mode &= ~S_ISGID
-    return _replace(txn, ctx, inode, op.name, wanted if acl.says_more(wanted) else None, mode)
+    return _replace(txn, ctx, inode, op.name, new_acl if acl.says_more(new_acl) else None, mode)
 
 
 def number_of(inode: Inode, name: bytes) -> int:
@@ -57,16 +57,16 @@ def number_of(inode: Inode, name: bytes) -> int:
 
 
 def _replace(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, new: Acl | None, mode: int) -> Inode:
-    before = number_of(inode, name)
+    old_number = number_of(inode, name)
     value = acl.encode(new) if new is not None else None
-    changed = xattrs.changed(inode, name, acl_store.kept(txn, before).value if before else None, value)
-    xattrs.require_capacity(inode, changed)
-    changed = changed._replace(mode=mode, ctime_ns=ctx.ctime_ns(), version=ctx.version)
-    ctx.accounting.require_change(inode, changed)
-    ctx.accounting.change_inode(inode, changed)
+    updated = xattrs.changed(inode, name, acl_store.kept(txn, old_number).value if old_number else None, value)
+    xattrs.require_capacity(inode, updated)
+    updated = updated._replace(mode=mode, ctime_ns=ctx.ctime_ns(), version=ctx.version)
+    ctx.accounting.require_change(inode, updated)
+    ctx.accounting.change_inode(inode, updated)
     number = acl_store.use(txn, inode.volume, value) if value is not None else 0
-    if before:
-        acl_store.disuse(txn, before)
-    changed = changed._replace(acl=number) if name == acl.ACCESS else changed._replace(default_acl=number)
-    directory.store(txn, changed)
-    return changed
+    if old_number:
+        acl_store.disuse(txn, old_number)
+    updated = updated._replace(acl=number) if name == acl.ACCESS else updated._replace(default_acl=number)
+    directory.store(txn, updated)
+    return updated

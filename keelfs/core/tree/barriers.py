@@ -1,4 +1,4 @@
-"""Reads from the state what protects an inode: its own settings, and the directories above it (inode/protection.py)."""
+"""Reads an inode's protection from the state: its own settings, and the permissions of its ancestors (inode/protection.py)."""
 
 from __future__ import annotations
 
@@ -17,40 +17,40 @@ from keelfs.core.space import budgets, quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Bounds on the work. Directories beyond them count as CLOSED above a source, and as open above a copy.
+#: Limits on the work. To be safe, ancestors beyond them count as CLOSED for the source, and as open for the copy.
 _CLOSED_MAX: Final = 16
 _ACL_BYTES_MAX: Final = 4096
 _RESTORE_LEVELS_MAX: Final = 64
 
 
 def permissions_of(txn: ReadTxn, inode: Inode) -> Permissions:
-    lists = [acl_store.kept(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
-    return Permissions(inode.uid, inode.gid, inode.mode, *lists)
+    acls = [acl_store.kept(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
+    return Permissions(inode.uid, inode.gid, inode.mode, *acls)
 
 
 def settings_of(txn: ReadTxn, directory: Inode) -> list[Loss]:
-    """Whether a directory has a quota and a policy. `txn` may be a snapshot's view."""
-    has = {
+    """Return Loss.QUOTA and Loss.POLICY for whichever of these the directory has. `txn` may be a snapshot's view."""
+    settings = {
         Loss.QUOTA: quotas.of_directory(txn, directory.ino).limits,
         Loss.POLICY: txn.get(keys.xattr(directory.ino, xattrs.POLICY)) if directory.xattr_list else None,
     }
-    return [loss for loss, setting in has.items() if setting is not None]
+    return [loss for loss, setting in settings.items() if setting is not None]
 
 
 def own_protection(txn: ReadTxn, parent: Inode, directory: Inode, cred: Cred) -> list[Loss]:
-    """What a live directory would lose if this user removed it and created it again."""
-    above = permissions_of(txn, parent)
+    """Return the kinds of protection that a live directory would lose if this user removed and recreated it."""
+    parent_permissions = permissions_of(txn, parent)
     if not usage.ledger(txn, parent.volume).settings.acl:
-        above = above._replace(default=b"")
-    fresh = above.inherited(cred.uid, cred.gid, stat.S_IFDIR | 0o777, UMASK)
-    has = {
+        parent_permissions = parent_permissions._replace(default=b"")
+    recreated = parent_permissions.inherited(cred.uid, cred.gid, stat.S_IFDIR | 0o777, UMASK)
+    is_lost = {
         Loss.FLAGS: directory.flags & inode_flags.KNOWN != inode_flags.inherited(parent.flags, directory.mode),
-        # By their indexes, because accounts are written only at the end of an entry.
+        # Read the index keys, because accounts are written only at the end of a log entry.
         Loss.QUOTA: txn.get(keys.limited(directory.volume, directory.ino)) is not None,
         Loss.POLICY: txn.get(keys.policy(directory.volume, directory.ino)) is not None,
         Loss.SCHEDULE: txn.get(keys.schedule(directory.volume, directory.ino)) is not None,
     }
-    return permissions_of(txn, directory).lost_in(fresh, Loss.PERMISSIONS) + [loss for loss in has if has[loss]]
+    return permissions_of(txn, directory).lost_in(recreated, Loss.PERMISSIONS) + [loss for loss in is_lost if is_lost[loss]]
 
 
 def former_parent(txn: ReadTxn, inode: Inode) -> int:
@@ -66,11 +66,15 @@ def former_parent(txn: ReadTxn, inode: Inode) -> int:
 
 
 def way_up(txn: ReadTxn, ino: int, top: int, levels: int = len(ancestors.LEVELS)) -> Iterator[Inode | None]:
-    """A directory and those above it up to `top`, as they were before any removal. It ends with None if the rest is unknown."""
+    """Yield a directory and its ancestors up to `top`. Entries of the trash are followed to their former parents.
+
+    The last item is None if the walk cannot reach `top`.
+    """
     for _ in range(levels):
         if (value := txn.get(keys.inode(ino))) is None:
             break
-        yield (directory := codec.decode_inode(ino, value))
+        directory = codec.decode_inode(ino, value)
+        yield directory
         if ino == top:
             return
         ino = former_parent(txn, directory)
@@ -78,15 +82,18 @@ def way_up(txn: ReadTxn, ino: int, top: int, levels: int = len(ancestors.LEVELS)
 
 
 def between(txn: ReadTxn, source: Iterable[Inode | None], target: Iterable[Inode | None], uid: int) -> list[Permissions]:
-    """The barriers that an inode leaves, given the directories above its old and its new place.
+    """Return the barriers that no longer protect an inode when it moves from the ancestors `source` to the ancestors `target`.
 
-    A directory above both makes up for none, because a mount may begin below it."""
-    entered = {directory.ino: directory for directory in target if directory is not None}
+    A common ancestor does not make up for a lost barrier, because a mount's root may be below it.
+    """
+    target_dirs = {directory.ino: directory for directory in target if directory is not None}
     source = list(source)
-    left = [then for then in source if then is None or then.ino not in entered or _key(then) != _key(entered[then.ino])]
-    common = {then.ino for then in source if then} - {then.ino for then in left if then}
-    closed = _closed(txn, [directory for ino, directory in entered.items() if ino not in common])
-    return barriers_left([known or CLOSED for known in _closed(txn, left)], list(filter(None, closed)), uid)
+    left_dirs = [old for old in source if old is None or old.ino not in target_dirs or _key(old) != _key(target_dirs[old.ino])]
+    common = {old.ino for old in source if old} - {old.ino for old in left_dirs if old}
+    new_barriers = _closed(txn, [directory for ino, directory in target_dirs.items() if ino not in common])
+    return barriers_left(
+        [permissions or CLOSED for permissions in _closed(txn, left_dirs)], list(filter(None, new_barriers)), uid
+    )
 
 
 def _key(directory: Inode) -> tuple[int, ...]:
@@ -94,8 +101,9 @@ def _key(directory: Inode) -> tuple[int, ...]:
 
 
 def _closed(txn: ReadTxn, directories: Iterable[Inode | None]) -> list[Permissions | None]:
-    """The distinct permissions of the directories that may keep somebody out. None stands for unknown ones."""
-    distinct, size = dict[tuple[int, ...], Permissions](), 0
+    """Return the distinct permissions of the directories that may deny access to some user. None stands for unknown ones."""
+    distinct: dict[tuple[int, ...], Permissions] = {}
+    size = 0
     for directory in directories:
         if directory is None or len(distinct) > _CLOSED_MAX or size > _ACL_BYTES_MAX:
             return [*distinct.values(), None]
@@ -107,17 +115,18 @@ def _closed(txn: ReadTxn, directories: Iterable[Inode | None]) -> list[Permissio
 
 def confine_restored(txn: WriteTxn, ctx: Context, inode: Inode, target: int, uid: int) -> Inode:
     """Narrow the permissions of an entry of the trash that is about to move to `target`. The caller stores the inode."""
-    above = ctx.accounting.above(target)
-    common, source = set(above), list[Inode | None]()
-    for directory in way_up(txn, former_parent(txn, inode), above[-1], _RESTORE_LEVELS_MAX):
+    target_chain = ctx.accounting.above(target)
+    common = set(target_chain)
+    source: list[Inode | None] = []
+    for directory in way_up(txn, former_parent(txn, inode), target_chain[-1], _RESTORE_LEVELS_MAX):
         if directory is not None and directory.ino in common:
-            above = above[: above.index(directory.ino)]
+            target_chain = target_chain[: target_chain.index(directory.ino)]
             break
         source.append(directory)
-    entered = islice(way_up(txn, target, 0, _RESTORE_LEVELS_MAX), len(above))
+    target_dirs = islice(way_up(txn, target, 0, _RESTORE_LEVELS_MAX), len(target_chain))
     before = permissions_of(txn, inode)
-    after = before.behind(between(txn, source, entered, uid))
-    if after.access != before.access:  # of the same size, so no account changes
+    after = before.behind(between(txn, source, target_dirs, uid))
+    if after.access != before.access:  # the ACL keeps its size, so no account changes
         number = acl_store.use(txn, inode.volume, after.access)
         acl_store.disuse(txn, inode.acl)
         inode = inode._replace(acl=number)

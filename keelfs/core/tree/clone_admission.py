@@ -25,7 +25,7 @@ from keelfs.core.txn import ReadTxn
 
 class Admitted(NamedTuple):
     top: Inode
-    tight: bool  # the volume has no room for `cost_of_copy`; only `exact` tells whether it has room for the copy
+    tight: bool  # the estimate `cost_of_copy` does not fit into the volume, so the caller must check the `exact` cost
 
 
 def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
@@ -38,28 +38,28 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
         raise FsError(errno.ENOTDIR, f"inode {parent.ino} is not a directory")
     require(txn, parent, EXEC, op.cred)
     directory.require_free(txn, lambda ino: [number for number, _ in quotas.above(txn, ino)], parent, op.name, MAKE, op.cred)
-    above = list(quotas.above(txn, parent.ino))
-    if top.ino in [number for number, _ in above]:
+    ancestors = list(quotas.above(txn, parent.ino))
+    if top.ino in [number for number, _ in ancestors]:
         raise FsError(errno.EINVAL, "the clone would be inside its source")
     clone_walk.require_readable(txn, top, op.cred)  # before the leader creates a snapshot for it
     cost = cost_of_copy(txn, top)
-    for _, account in above:
+    for _, account in ancestors:
         if not _fits(quotas.headroom(account, now_ns), cost):
-            needs = f"{cost.bytes} bytes and {cost.files + cost.dirs} inodes"
-            raise FsError(errno.EDQUOT, f"the clone needs {needs}, which would exceed a quota; see `keelfs quota list`")
+            amount = f"{cost.bytes} bytes and {cost.files + cost.dirs} inodes"
+            raise FsError(errno.EDQUOT, f"the clone needs {amount}, which would exceed a quota; see `keelfs quota list`")
     return Admitted(top, not _fits(quotas.headroom_of_volume(txn, volume), cost))
 
 
 def cost_of_copy(txn: ReadTxn, top: Inode) -> Cost:
-    """The usage in the directories above a copy: a file with names in several directories counts in each."""
+    """Return the cost of a copy for the directories above it. A file with names in several directories counts in each."""
     if not top.is_dir:
         return cost_of(top)
-    below = quotas.of_directory(txn, top.ino)
-    return Cost(below.bytes, below.files, below.dirs).plus(cost_of(top))
+    account = quotas.of_directory(txn, top.ino)
+    return Cost(account.bytes, account.files, account.dirs).plus(cost_of(top))
 
 
 def exact(pieces: Iterable[ClonePiece]) -> Iterator[Cost]:
-    """The usage that a copy adds to its volume, up to each piece."""
+    """Yield, after each piece, the running total of the usage that a copy adds to its volume."""
     size = files = dirs = allocated = attributes = 0
     for piece in pieces:
         if piece.inode is not None:
@@ -67,9 +67,8 @@ def exact(pieces: Iterable[ClonePiece]) -> Iterator[Cost]:
             dirs += piece.inode.is_dir
             files += not piece.inode.is_dir
             allocated = 0
-            attributes = len(piece.target) + sum(
-                [len(name) + len(value) for name, value in zip(acl.NAMES, (piece.acl, piece.default_acl), strict=True) if value]
-            )
+            acls = zip(acl.NAMES, (piece.acl, piece.default_acl), strict=True)
+            attributes = len(piece.target) + sum([len(name) + len(value) for name, value in acls if value])
         elif piece.name:
             files += 1
         allocated += sum([extents.allocated(index, value) for index, value in piece.chunks])

@@ -5,7 +5,7 @@ Permissions
  - Root's copy keeps owners and everything else. Any other user owns the copy, as with `cp -a`: it has the user's uid, the
    file's group if the user is in it and otherwise the user's, no setuid and setgid bits where an owner changed, and no
    attributes and flags that only root may set. Only root can copy device nodes (EPERM).
- - The copy admits nobody whom the source, or a directory above it, kept out (inode/protection.py).
+ - The copy grants no access that the source, or a directory above it, denied (inode/protection.py).
  - Quotas and policies are for administrators to set, so no copy has them.
  - A container's root (`Cred.limited`) keeps owners and modes, and is otherwise like any other user.
 
@@ -34,16 +34,16 @@ from keelfs.core.txn import ReadTxn
 
 #: An inode whose attributes and extents are larger is split into several pieces.
 PIECE_BYTES: Final = 256 << 10
-#: An attribute, and each unit of extents.work, counts as this many bytes more, so that a piece is little work too.
+#: The extra bytes counted for each attribute and each unit of extents.work, so that PIECE_BYTES also limits the work.
 _WORK_BYTES: Final = 1024
 
 _INODE_BYTES: Final = 256
 _FIELD_BYTES: Final = 20
-_SHOWN_BYTES: Final = 4096  # of a path in an error
-_SHOWN_LEVELS: Final = 32  # of a path in Losses
+_SHOWN_BYTES: Final = 4096  # the longest path shown in an error
+_SHOWN_LEVELS: Final = 32  # the most levels of a path recorded in Losses
 _DIR: Final = 0o4
 _DEVICES: Final = (0o2, 0o6)
-_ROOTS_OWN: Final = (xattrs.SECURITY, xattrs.TRUSTED)
+_ROOT_ONLY_XATTRS: Final = (xattrs.SECURITY, xattrs.TRUSTED)
 
 
 class _Level(NamedTuple):
@@ -58,53 +58,56 @@ def pieces(
     txn: ReadTxn,
     top: Inode,
     cred: Cred,
-    left: Sequence[Permissions] = (),
+    lost_barriers: Sequence[Permissions] = (),
     losses: Losses | None = None,
     is_archived: Callable[[bytes], bool] = lambda chunk: False,
 ) -> Iterator[ClonePiece]:
-    """All pieces of the copy, the top first. Raises FsError if `cred` may not read something, even with `skip_checks`.
-    `left`: the barriers that the copy leaves. `losses` gets what the copy lacks."""
+    """Yield all pieces of the copy, its root first. Raises FsError if `cred` may not read something, even with `skip_checks`.
+
+    `lost_barriers` protect the source but not the destination (barriers.between). Whatever the copy cannot preserve is recorded
+    in `losses`.
+    """
 
     def copy(inode: Inode, first: ClonePiece, trail: Sequence[_Level]) -> Iterator[ClonePiece]:
         require_readable(txn, inode, cred, trail, first.name)
-        first, lost = _protected(txn, inode, cred, first, () if trail else left)
-        for piece in _inode(txn, inode, cred, first):
-            if Loss.ARCHIVED not in lost and any(is_archived(chunk) for _, chunk in piece.chunks):
-                lost.append(Loss.ARCHIVED)
+        first, inode_losses = _with_permissions(txn, inode, cred, first, () if trail else lost_barriers)
+        for piece in _inode_pieces(txn, inode, cred, first):
+            if Loss.ARCHIVED not in inode_losses and any(is_archived(chunk) for _, chunk in piece.chunks):
+                inode_losses.append(Loss.ARCHIVED)
             yield piece
-        if lost and losses is not None:
-            losses.add(lost, b"/".join([*[level.name for level in trail[-_SHOWN_LEVELS:] if level.name], first.name]))
+        if inode_losses and losses is not None:
+            losses.add(inode_losses, b"/".join([*[level.name for level in trail[-_SHOWN_LEVELS:] if level.name], first.name]))
 
     yield from copy(top, ClonePiece(0), ())
     if not top.is_dir:
         return
-    used = 1
-    known: dict[int, int] = {}  # files with several names -> their numbers
+    next_number = 1
+    hard_links: dict[int, int] = {}  # source inode -> its number in the copy
     trail = [_Level(0, b"", txn.scan(keys.listings(top.ino)))]
     while trail:
         level = trail[-1]
         for _, value in level.entries:
             ino, kind, name = codec.decode_listing(value)
-            number = known.get(ino)
+            number = hard_links.get(ino)
             if number is not None:
                 yield ClonePiece(number, level.number, name)
                 continue
             inode = load_known(txn, ino)
-            yield from copy(inode, ClonePiece(used, level.number, name), trail)
-            used += 1
+            yield from copy(inode, ClonePiece(next_number, level.number, name), trail)
+            next_number += 1
             if kind == _DIR:
-                trail.append(_Level(used - 1, name, txn.scan(keys.listings(ino))))
+                trail.append(_Level(next_number - 1, name, txn.scan(keys.listings(ino))))
                 break
             if inode.nlink > 1:
-                known[ino] = used - 1
+                hard_links[ino] = next_number - 1
         else:
             trail.pop()
 
 
-def logged_bytes(of: Iterable[ClonePiece]) -> int:
+def logged_bytes(batch: Iterable[ClonePiece]) -> int:
     """An upper estimate of the size of these pieces in the log."""
     size = 0
-    for piece in of:
+    for piece in batch:
         size += _INODE_BYTES + len(piece.name) + len(piece.target) + len(piece.acl) + len(piece.default_acl)
         size += sum([_FIELD_BYTES + len(name) + len(value) for name, value in piece.xattrs])
         size += sum([_FIELD_BYTES + len(value) for _, value in piece.chunks])
@@ -112,7 +115,7 @@ def logged_bytes(of: Iterable[ClonePiece]) -> int:
 
 
 def weight(piece: ClonePiece) -> int:
-    """The bytes that a piece takes in the log, and more for the work of applying it."""
+    """The bytes that a piece takes in the log, plus a surcharge for the work of applying it."""
     return logged_bytes([piece]) + _WORK_BYTES * len(piece.xattrs) + sum([_weight(value) for _, value in piece.chunks])
 
 
@@ -122,45 +125,47 @@ def _weight(chunk: bytes) -> int:
 
 def require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Level] = (), name: bytes = b"") -> None:
     """Raise EACCES or EPERM unless `cred` may copy the inode itself."""
-    if _keeps_all(cred):
+    if _is_real_root(cred):
         return
     if inode.mode >> 12 in _DEVICES:
         raise FsError(
-            errno.EPERM, f"{_shown(trail, name)} is a device node, which only root can copy, with all its capabilities"
+            errno.EPERM, f"{_display_path(trail, name)} is a device node, which only root can copy, with all its capabilities"
         )
     mask = READ | EXEC if inode.is_dir else READ if inode.is_reg else 0
     if mask and not allowed(txn, inode, mask, cred):
-        raise FsError(errno.EACCES, f"{_shown(trail, name)} cannot be read by user {cred.uid}")
+        raise FsError(errno.EACCES, f"{_display_path(trail, name)} cannot be read by user {cred.uid}")
 
 
-def _keeps_all(cred: Cred) -> bool:
+def _is_real_root(cred: Cred) -> bool:
     return cred.uid == 0 and not cred.limited
 
 
-def _shown(trail: Sequence[_Level], name: bytes) -> str:
-    path = b"/".join([*[one.name for one in trail[1:]], name])
+def _display_path(trail: Sequence[_Level], name: bytes) -> str:
+    path = b"/".join([*[level.name for level in trail[1:]], name])
     return path[-_SHOWN_BYTES:].decode("utf-8", "backslashreplace") or "it"
 
 
-def _protected(
-    txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece, left: Sequence[Permissions]
+def _with_permissions(
+    txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece, lost_barriers: Sequence[Permissions]
 ) -> tuple[ClonePiece, list[Loss]]:
-    """An inode's first piece with the permissions of the copy, and what it loses. The trash's own directories, its entries and
-    junctions become ordinary ones."""
+    """Return an inode's first piece with the copy's permissions, and the kinds of protection that the copy loses.
+
+    The trash's own directories, its entries and junctions become ordinary inodes.
+    """
     before = after = barriers.permissions_of(txn, inode)
     if cred.uid:
         after = before.owned_by(cred.uid, inode.gid if in_group(cred, inode.gid) else cred.gid)
-    after = after.copied_by(cred.uid, left) if left else after
-    lost = before.lost_in(after) + (barriers.settings_of(txn, inode) if inode.is_dir else [])
+    after = after.copied_by(cred.uid, lost_barriers) if lost_barriers else after
+    losses = before.lost_in(after) + (barriers.settings_of(txn, inode) if inode.is_dir else [])
     flags = 0 if inode.flags & (UNOWNED | JUNCTION) else inode.flags
-    if flags & PRIVILEGED and not _keeps_all(cred):
+    if flags & PRIVILEGED and not _is_real_root(cred):
         flags &= ~PRIVILEGED
-        lost.append(Loss.FLAGS)
+        losses.append(Loss.FLAGS)
     copy = inode._replace(uid=after.uid, gid=after.gid, mode=after.mode, flags=flags)
-    return piece._replace(inode=copy, acl=after.access, default_acl=after.default), lost
+    return piece._replace(inode=copy, acl=after.access, default_acl=after.default), losses
 
 
-def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterator[ClonePiece]:
+def _inode_pieces(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterator[ClonePiece]:
     """The pieces of one inode; `piece` has its number, name and permissions."""
     if inode.is_symlink:
         piece = piece._replace(target=txn.get(keys.symlink(inode.ino)) or b"")
@@ -171,7 +176,9 @@ def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterato
         if key[:1] == keys.CHUNK:
             chunks.append((keys.short_at(key, 9), value))
             size += _weight(value)
-        elif key[9:] not in (junctions.TARGET, xattrs.POLICY) and (_keeps_all(cred) or not key[9:].startswith(_ROOTS_OWN)):
+        elif key[9:] not in (junctions.TARGET, xattrs.POLICY) and (
+            _is_real_root(cred) or not key[9:].startswith(_ROOT_ONLY_XATTRS)
+        ):
             attributes.append((key[9:], value))
             size += _WORK_BYTES + len(value)
         # A piece must fit into a log entry. Further pieces carry only the inode's number and more of its contents.

@@ -32,8 +32,11 @@ def require_regular(inode: Inode, otherwise: int = errno.EINVAL) -> None:
 
 
 def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, kill_priv: bool, mtime_ns: int = 0) -> Contents:
-    """Prepare a change that allocates `more` bytes in addition. `mtime_ns` 0: the entry's time. `kill_priv` clears the
-    set-id bits. File capabilities go with every change, also with root's."""
+    """Check and prepare a change that sets the file's size, and allocates `more` additional bytes.
+
+    An `mtime_ns` of 0 means the log entry's time. `kill_priv` clears the set-id bits. File capabilities are removed by every
+    change, even by root.
+    """
     fields: list[int] = [*(xattrs.without_capability(txn, inode) if inode.xattr_list else inode)]
     if kill_priv:
         fields[AT.mode] = without_suid(inode.mode)
@@ -42,22 +45,25 @@ def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, k
     fields[AT.mtime_ns] = mtime_ns or ctx.now_ns
     fields[AT.ctime_ns] = ctx.ctime_ns()
     fields[AT.version] = fields[AT.data_version] = ctx.version
-    changed = inode_from(fields)
+    updated = inode_from(fields)
     if more:
-        ctx.accounting.require_change(inode, changed)
-    return Contents(changed, inode)
+        ctx.accounting.require_change(inode, updated)
+    return Contents(updated, inode)
 
 
 def credit(txn: WriteTxn, ctx: Context, inode: Inode, more: int) -> None:
-    """Record that the same contents take less state now; `more` is 0 or negative. Times and versions stay."""
+    """Reduce a file's allocation when the same contents need less metadata. `more` is 0 or negative.
+
+    Times and versions do not change.
+    """
     if more:
-        changed = inode._replace(allocated=inode.allocated + more)
-        ctx.accounting.change_inode(inode, changed)
-        directory.store(txn, changed)
+        updated = inode._replace(allocated=inode.allocated + more)
+        ctx.accounting.change_inode(inode, updated)
+        directory.store(txn, updated)
 
 
-def write(txn: WriteTxn, ctx: Context, decided: Contents) -> None:
-    inode, before = decided
+def write(txn: WriteTxn, ctx: Context, update: Contents) -> None:
+    inode, before = update
     loses_capability = inode.xattr_list != before.xattr_list
     if loses_capability:
         txn.delete(keys.xattr(inode.ino, xattrs.CAPABILITY))

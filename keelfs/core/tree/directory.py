@@ -27,12 +27,12 @@ from keelfs.core.naming import require_name
 from keelfs.core.tree import orphan_mark
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Returns a directory and those above it: UsageAccounting.above within an entry.
+#: A function that returns a directory and its ancestors. While a log entry is applied, this is UsageAccounting.above.
 Above = Callable[[int], Sequence[int]]
 
 
 def enter(txn: ReadTxn, ctx: Context, ino: int, cred: Cred) -> Inode:
-    """The directory in which an operation names an entry. ENOENT, ENOTDIR, EACCES without search permission."""
+    """Load a directory in order to look up a name in it. Raises ENOENT, ENOTDIR, or EACCES without search permission."""
     inode = load_for(txn, ctx, ino)
     if not inode.is_dir:
         raise FsError(errno.ENOTDIR, f"inode {ino} is not a directory")
@@ -68,16 +68,18 @@ def require_unused(txn: ReadTxn, parent: int, name: bytes, dots: tuple[int, int]
 
 
 def require_writable(txn: ReadTxn, above: Above, parent: Inode, cred: Cred, *, restoring: bool = False) -> None:
-    """Like `require_open`, and EACCES without write permission."""
+    """Make the checks of `require_open`, and raise EACCES if the caller lacks write permission."""
     require_open(txn, above, parent, restoring=restoring)
     if not cred.skip_checks:
         require(txn, parent, WRITE | EXEC, cred)
 
 
 def require_open(txn: ReadTxn, above: Above, parent: Inode, *, restoring: bool) -> None:
-    """Check that the directory accepts new names: EPERM in an immutable one, ENOENT in one that was removed, at any depth.
-    `restoring`: directories in the trash are accepted, because removed trees are put together there before they are
-    restored."""
+    """Check that the directory accepts new names. Raises EPERM if it is immutable, ENOENT if it or an ancestor was removed.
+
+    With `restoring`, directories in the trash are accepted, because removed trees are reassembled there before they are
+    restored.
+    """
     if parent.flags:
         inode_flags.require_open(parent)
     if not parent.nlink or is_removed(txn, parent.volume, above(parent.ino), trashed=not restoring):
@@ -85,10 +87,14 @@ def require_open(txn: ReadTxn, above: Above, parent: Inode, *, restoring: bool) 
 
 
 def is_removed(txn: ReadTxn, volume: int, above: Sequence[int], *, trashed: bool = True) -> bool:
-    """Whether a directory that exists is in a tree that is being deleted, or (`trashed`) in the trash. `above`: the directory
-    and all above it. Within an entry they are known already, because new files are charged to all of them."""
-    kept = txn.get(keys.trash(volume)) if trashed else None
-    return (kept is not None and codec.decode_trash(kept).ino in above) or txn.get(keys.detached(volume, above[-1])) is not None
+    """Whether an existing directory is in a tree that is being deleted or, if `trashed` is set, in the trash.
+
+    `above` lists the directory and its ancestors. Operations have this list anyway, because new files are charged to all of
+    them.
+    """
+    trash_record = txn.get(keys.trash(volume)) if trashed else None
+    is_in_trash = trash_record is not None and codec.decode_trash(trash_record).ino in above
+    return is_in_trash or txn.get(keys.detached(volume, above[-1])) is not None
 
 
 def is_empty(txn: ReadTxn, ino: int) -> bool:
@@ -121,7 +127,7 @@ def store(txn: WriteTxn, inode: Inode) -> None:
     txn.put(keys.inode(inode.ino), codec.encode_inode(inode))
 
 
-def _named(ctx: Context, inode: Inode, nlink: int, parent: int) -> Inode:
+def _with_links(ctx: Context, inode: Inode, nlink: int, parent: int) -> Inode:
     """The inode after a change of its names."""
     fields: list[int] = [*inode]
     fields[AT.nlink], fields[AT.parent] = nlink, parent
@@ -143,11 +149,11 @@ def add_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
     """Like `gain_name`, but the caller updates the accounts."""
     if not inode.nlink:
         txn.delete(keys.orphan(inode.ino))
-        return _named(ctx, inode, 1, parent)
+        return _with_links(ctx, inode, 1, parent)
     if inode.nlink == 1:
         _count_link(txn, inode, inode.parent, 1)
     _count_link(txn, inode, parent, 1)
-    return _named(ctx, inode, inode.nlink + 1, 0)
+    return _with_links(ctx, inode, inode.nlink + 1, 0)
 
 
 def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
@@ -157,15 +163,15 @@ def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
     if nlink < 0:
         raise CorruptState(f"inode {inode.ino} loses more names than it has")
     ctx.accounting.add_to_directory(parent, cost_to_lose(txn, ctx, inode, parent), -1)
-    own_parent = 0
+    new_parent = 0
     if nlink == 0:
         inode = ctx.accounting.removals.abandon(inode, parent)
         txn.put(keys.orphan(inode.ino), orphan_mark.encode(ctx.accounting.above(parent)))
     else:
         ctx.accounting.add_names(inode.volume, -1)
         _count_link(txn, inode, parent, -1)
-        own_parent = _last_parent(txn, ctx, inode) if nlink == 1 else 0
-    return _named(ctx, inode, nlink, own_parent)
+        new_parent = _last_parent(txn, ctx, inode) if nlink == 1 else 0
+    return _with_links(ctx, inode, nlink, new_parent)
 
 
 def lose_directory(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
@@ -175,13 +181,13 @@ def lose_directory(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
     if inode.flags & inode_flags.TRASHED:
         inode = ctx.accounting.removals.release(inode)
     txn.put(keys.orphan(inode.ino), orphan_mark.encode())
-    return _named(ctx, inode, 0, 0)
+    return _with_links(ctx, inode, 0, 0)
 
 
 def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: int) -> Inode:
     """Move one of an inode's names from one directory to another, or within one. Returns the changed inode."""
     if source == target:
-        return _named(ctx, inode, inode.nlink, inode.parent)
+        return _with_links(ctx, inode, inode.nlink, inode.parent)
     accounting = ctx.accounting
     if inode.flags & inode_flags.TRASHED:
         inode = accounting.removals.release(inode)
@@ -190,22 +196,23 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
         accounting.add_to_directory(target, cost_to_gain(txn, ctx, inode, target))
         _count_link(txn, inode, source, -1)
         _count_link(txn, inode, target, 1)
-        return _named(ctx, inode, inode.nlink, 0)
-    accounting.add_to_directory(source, cost := accounting.cost_with_contents(inode), -1)
+        return _with_links(ctx, inode, inode.nlink, 0)
+    cost = accounting.cost_with_contents(inode)
+    accounting.add_to_directory(source, cost, -1)
     accounting.add_to_directory(target, cost)
     if inode.is_dir:
         accounting.move_tree(inode.ino, target, ctx.ctime_ns())
-    return _named(ctx, inode, inode.nlink, target)
+    return _with_links(ctx, inode, inode.nlink, target)
 
 
 def cost_to_gain(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
-    """What a directory is charged for a new name of the inode."""
+    """Return the cost that `parent` is charged for a new name of the inode."""
     has_name = txn.get(keys.link(inode.ino, parent)) is not None if has_links(inode) else inode.parent == parent
     return Cost(0, 1) if has_name else ctx.accounting.cost_with_contents(inode)
 
 
 def cost_to_lose(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
-    """What a directory is credited when it loses a name of the inode."""
+    """Return the cost that `parent` is credited when it loses a name of the inode."""
     if not has_links(inode):
         return ctx.accounting.cost_with_contents(inode)
     names = _names_in(txn, inode, parent)
@@ -213,13 +220,14 @@ def cost_to_lose(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
 
 
 def _names_in(txn: ReadTxn, inode: Inode, parent: int) -> ChargedNames:
-    """The inode's names in a directory, and their charge. Without a record: no names, and what the first one costs."""
+    """Return how many names the inode has in a directory, and the bytes charged there (or to be charged for the first name)."""
     value = txn.get(keys.link(inode.ino, parent))
     return ChargedNames(0, bytes_of(inode)) if value is None else codec.decode_names(value)
 
 
 def _count_link(txn: WriteTxn, inode: Inode, parent: int, change: int) -> None:
-    key, (count, charged) = keys.link(inode.ino, parent), _names_in(txn, inode, parent)
+    key = keys.link(inode.ino, parent)
+    count, charged = _names_in(txn, inode, parent)
     if count + change > 0:
         txn.put(key, codec.encode_names(count + change, charged))
     elif count:
@@ -229,11 +237,11 @@ def _count_link(txn: WriteTxn, inode: Inode, parent: int, change: int) -> None:
 
 
 def _last_parent(txn: WriteTxn, ctx: Context, inode: Inode) -> int:
-    """The directory of the one remaining name. Charges it in full, and deletes the keys that a single name does not need."""
-    left = list(islice(links_of(txn, inode.ino), 2))
-    if [names.number for _, names in left] != [1]:
-        raise CorruptState(f"inode {inode.ino} has one name left but is counted in {left}")
-    parent, names = left[0]
+    """Return the directory of a file's last remaining name. Also settle its backlog and delete its hard-link keys."""
+    links = list(islice(links_of(txn, inode.ino), 2))
+    if [names.number for _, names in links] != [1]:
+        raise CorruptState(f"inode {inode.ino} has one name left but is counted in {links}")
+    parent, names = links[0]
     txn.delete(keys.link(inode.ino, parent))
     if txn.get(keys.backlog(inode.ino)) is not None:
         txn.delete(keys.backlog(inode.ino))

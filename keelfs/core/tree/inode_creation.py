@@ -31,7 +31,10 @@ _SETGID_EXEC: Final = 0o2010
 
 @dataclass(slots=True, eq=False)
 class Template:
-    """A new inode without its number, times and versions, and its encoded ACLs. `has_limits`: quotas apply to it."""
+    """The prototype of a new inode, without number, times and versions, together with its encoded ACLs.
+
+    `has_limits` is false if it is exempt from quotas.
+    """
 
     inode: Inode
     is_dir: bool = False
@@ -52,8 +55,10 @@ def prepare(
     *,
     is_named: bool = True,
 ) -> Template:
-    """Decide what a new inode in `parent` looks like, and check its depth and the quotas for it. `mode` includes the type. The
-    umask applies only if there is no default ACL."""
+    """Return the template of a new inode in `parent`, after checking its depth and the quotas.
+
+    `mode` includes the type. The umask applies only if there is no default ACL.
+    """
     is_dir = mode & _TYPE == _DIR
     if is_dir and len(ctx.accounting.above(parent.ino)) > DEPTH_MAX:
         raise FsError(errno.ENAMETOOLONG, f"a volume has at most {DEPTH_MAX} levels of directories")
@@ -76,11 +81,11 @@ def prepare(
 def new_inode(
     ino: int, mode: int, uid: int, gid: int, volume: int, parent: int, now: int, version: int, *, size: int = 0, rdev: int = 0
 ) -> Inode:
-    """An inode with one name and without attributes, of any type. `now`: its times, in nanoseconds."""
+    """Return a new inode of any type, with one name and no extended attributes. All its times are `now`, in nanoseconds."""
     nlink, cookie, data_version = 1, 0, version
     if mode & _TYPE == _DIR:
         nlink, size, cookie, data_version = 2, DIRECTORY_SIZE, FIRST_COOKIE, 0
-    # By position, because with names this takes three times as long (test_core_codec.py guards the order).
+    # Positional arguments, because keyword arguments take three times as long. test_core_codec.py checks the order.
     sizes = (size, volume, parent, rdev, 0, cookie)
     return Inode(Ino(ino), mode, uid, gid, nlink, *sizes, now, now, now, now, version, data_version, 0, 0, 0, 0, 0)
 
@@ -94,53 +99,52 @@ def _mode_in_setgid_directory(mode: int, gid: int, cred: Cred) -> int:
 def _inherit(txn: ReadTxn, parent: Inode, inode: Inode) -> Template:
     """Give a new inode its mode and ACLs by the directory's default ACL. A new directory inherits the default ACL as well."""
     default = acl_store.load(txn, parent.default_acl)
-    mode, own = acl.inherit(default, inode.mode)
-    access, passed_on = b"" if own is None else acl.encode(own), acl.encode(default) if inode.is_dir else b""
-    values = {name: value for name, value in ((acl.ACCESS, access), (acl.DEFAULT, passed_on)) if value}
+    mode, access_acl = acl.inherit(default, inode.mode)
+    access = b"" if access_acl is None else acl.encode(access_acl)
+    child_default = acl.encode(default) if inode.is_dir else b""
+    values = {name: value for name, value in ((acl.ACCESS, access), (acl.DEFAULT, child_default)) if value}
     inode = inode._replace(
         mode=mode,
         xattr_list=sum(map(xattrs.listed, values)),
         acl=acl_store.number_of(txn, parent.volume, access) if access else 0,
-        default_acl=parent.default_acl if passed_on else 0,
+        default_acl=parent.default_acl if child_default else 0,
         attribute_bytes=sum([len(name) + len(value) for name, value in values.items()]),
     )
-    return Template(inode, inode.is_dir, access, passed_on)
+    return Template(inode, inode.is_dir, access, child_default)
 
 
-def take_number(txn: WriteTxn, session: int, wanted: int) -> int:
-    """Take a number for a new inode: `wanted` from the session's ranges, or with 0 the next one. Raises FsError."""
-    if wanted:
-        take_allocated(txn, session, [wanted])
-        return wanted
+def take_number(txn: WriteTxn, session: int, requested: int) -> int:
+    """Take the inode number `requested` from the session's ranges, or the counter's next one if it is 0. Raises FsError."""
+    if requested:
+        take_allocated(txn, session, [requested])
+        return requested
     ino = numbers.next_free(txn, keys.NEXT_INO)
     txn.put(keys.NEXT_INO, codec.encode_counter(ino + 1))
     return ino
 
 
-def take_allocated(txn: WriteTxn, session: int, wanted: list[int]) -> None:
-    """Remove these numbers from the session's ranges. EINVAL if one is not there; then nothing has changed."""
-    key, first = keys.inode_allocation(session), wanted[0]
+def take_allocated(txn: WriteTxn, session: int, requested: list[int]) -> None:
+    """Remove these numbers from the session's ranges. If any is not allocated, raise EINVAL and change nothing."""
+    key, first = keys.inode_allocation(session), requested[0]
     value = txn.get(key) or b""
-    left = codec.without_first(value, first, len(wanted))
-    if not left or wanted != [*range(first, first + len(wanted))]:  # numbers are nearly always used in order
+    remaining = codec.without_first(value, first, len(requested))
+    # The rare slow path: numbers are nearly always used in order.
+    if not remaining or requested != [*range(first, first + len(requested))]:
         ranges = codec.decode_ranges(value) if value else []
-        for number in wanted:
+        for number in requested:
             ranges = _without(ranges, number)[-RANGES_MAX:]
-        left = codec.encode_ranges(ranges) if ranges else b""
-    if left:
-        txn.put(key, left)
+        remaining = codec.encode_ranges(ranges) if ranges else b""
+    if remaining:
+        txn.put(key, remaining)
     else:
         txn.delete(key)
 
 
 def _without(ranges: list[tuple[int, int]], number: int) -> list[tuple[int, int]]:
-    for at, (first, last) in enumerate(ranges):
+    for index, (first, last) in enumerate(ranges):
         if first <= number <= last:
-            return [
-                *ranges[:at],
-                *[one for one in ((first, number - 1), (number + 1, last)) if one[0] <= one[1]],
-                *ranges[at + 1 :],
-            ]
+            parts = [(low, high) for low, high in ((first, number - 1), (number + 1, last)) if low <= high]
+            return [*ranges[:index], *parts, *ranges[index + 1 :]]
     raise FsError(errno.EINVAL, f"inode number {number} is not allocated to the session, or was used")
 
 

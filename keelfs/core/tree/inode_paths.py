@@ -15,8 +15,11 @@ _PAGE: Final = 256
 
 
 def search(txn: ReadTxn, ino: int, limit: int) -> Iterator[bytes | None]:
-    """At most `limit` paths from the volume's root, each starting with "/"; none if the inode was removed. ENOENT if it is
-    gone. Yields None after each page. The state may change at every yield; a path that changes may be left out."""
+    """Yield up to `limit` absolute paths of an inode in its volume. A removed inode has none, and a missing one raises ENOENT.
+
+    This also yields None after each page, so that the caller can pause. The state may change at every yield, and a path that
+    changes meanwhile may be left out.
+    """
     inode = load(txn, ino)
     if inode.is_dir:
         path = (yield from _of_directory(txn, inode.volume, ino)) if inode.nlink else None
@@ -47,10 +50,10 @@ def _of_directory(txn: ReadTxn, volume: int, ino: int) -> Generator[None, None, 
 
 def _names(txn: ReadTxn, parent: int, ino: int, limit: int) -> Generator[None, None, list[bytes]]:
     """At most `limit` names of an inode in a directory."""
-    found: list[bytes] = []
+    names: list[bytes] = []
     after = b""
-    while len(found) < limit and (page := list(islice(txn.scan(keys.listings(parent), after), _PAGE))):
-        found += [name for number, _, name in [codec.decode_listing(value) for _, value in page] if number == ino]
+    while len(names) < limit and (page := list(islice(txn.scan(keys.listings(parent), after), _PAGE))):
+        names += [name for number, _, name in [codec.decode_listing(value) for _, value in page] if number == ino]
         after = page[-1][0]
         yield None
-    return found[:limit]
+    return names[:limit]

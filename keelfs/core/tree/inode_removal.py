@@ -15,12 +15,17 @@ from keelfs.core.lock import lock_table
 from keelfs.core.model import Inode
 from keelfs.core.txn import WriteTxn
 
-#: The work of one step, in slices (extents.work). Its last chunk, and the attributes and locks of its last inode, may add more.
+#: The work limit of one step, in slices (extents.work). The last chunk, and the attributes and locks of the last inode, may
+#: exceed it.
 STEP_WORK: Final = 768
 
 
 class Step(NamedTuple):
-    """What a step leaves of an inode, how many slices went to the delete queue, and its work, in slices."""
+    """The result of one step of deleting an inode.
+
+    `left` is the remaining inode, or None once it is deleted. `queued` counts the slices put into the delete queue. `work` is
+    measured in slices.
+    """
 
     left: Inode | None
     queued: int
@@ -30,36 +35,39 @@ class Step(NamedTuple):
 def remove(txn: WriteTxn, ctx: Context, inode: Inode) -> None:
     """Delete the inode and everything that belongs to it, at once. The servers do this only with directories."""
     ctx.accounting.remove_inode(inode)
-    _drop(txn, ctx, inode, list(txn.scan(keys.chunks(inode.ino))) if inode.allocated else [])
+    _drop_chunks(txn, ctx, inode, list(txn.scan(keys.chunks(inode.ino))) if inode.allocated else [])
     _remove(txn, inode, locked=True)
 
 
 def shrink(txn: WriteTxn, ctx: Context, inode: Inode, chunk_limit: int, *, locked: bool = True) -> Step:
-    """Delete one step of the inode's chunks, and the inode if the step has not ended. `locked` False: no file has locks. If
-    nothing is left, the caller updates the accounts, which it can do for many inodes at once."""
-    taken, work, is_all = _step(txn, inode, chunk_limit) if inode.allocated else ([], 0, True)
-    queued = _drop(txn, ctx, inode, taken)
-    if is_all:
+    """Delete up to `chunk_limit` chunks of an inode, and the inode itself if everything fits into one step.
+
+    If the inode is deleted, the caller must update the accounts, which it can do for many inodes at once. Pass `locked=False`
+    if no file has locks, to skip looking for them.
+    """
+    chunks, work, is_final = _next_chunks(txn, inode, chunk_limit) if inode.allocated else ([], 0, True)
+    queued = _drop_chunks(txn, ctx, inode, chunks)
+    if is_final:
         return Step(None, queued, work + _remove(txn, inode, locked=locked))
-    allocated = inode.allocated - sum([extents.allocated(keys.short_at(key, 9), value) for key, value in taken])
-    left = inode._replace(allocated=allocated, version=ctx.version, data_version=ctx.version)
-    ctx.accounting.change_inode(inode, left)
-    return Step(left, queued, work)
+    allocated = inode.allocated - sum([extents.allocated(keys.short_at(key, 9), value) for key, value in chunks])
+    remainder = inode._replace(allocated=allocated, version=ctx.version, data_version=ctx.version)
+    ctx.accounting.change_inode(inode, remainder)
+    return Step(remainder, queued, work)
 
 
-def _step(txn: WriteTxn, inode: Inode, chunk_limit: int) -> tuple[list[tuple[bytes, bytes]], int, bool]:
-    """The first `chunk_limit` chunks, or fewer if they are much work; their work; and whether the inode can go too."""
-    taken: list[tuple[bytes, bytes]] = []
+def _next_chunks(txn: WriteTxn, inode: Inode, chunk_limit: int) -> tuple[list[tuple[bytes, bytes]], int, bool]:
+    """Return the chunks to delete in this step, their work, and whether the step can also delete the inode."""
+    chunks: list[tuple[bytes, bytes]] = []
     work = 0
     for key, value in txn.scan(keys.chunks(inode.ino)):
-        if len(taken) >= chunk_limit or work >= STEP_WORK:
-            return taken, work, False
-        taken.append((key, value))
+        if len(chunks) >= chunk_limit or work >= STEP_WORK:
+            return chunks, work, False
+        chunks.append((key, value))
         work += extents.work(value)
-    return taken, work, work < STEP_WORK
+    return chunks, work, work < STEP_WORK
 
 
-def _drop(txn: WriteTxn, ctx: Context, inode: Inode, pairs: list[tuple[bytes, bytes]]) -> int:
+def _drop_chunks(txn: WriteTxn, ctx: Context, inode: Inode, pairs: list[tuple[bytes, bytes]]) -> int:
     queued = 0
     for key, value in pairs:
         queued += release(txn, ctx, inode.volume, extents.slices(value))

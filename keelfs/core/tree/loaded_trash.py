@@ -28,48 +28,53 @@ _DIR: Final = 4
 
 
 def fit(txn: WriteTxn, ctx: Context, progress: LoadRecord, parent: Inode, node: LoadedNode, ino: int) -> LoadedNode:
-    """The node with the name and flags that it gets in this volume. `parent` or `node` has the flag TRASH. EINVAL if the node
-    cannot be in a trash."""
+    """Return the node with the name and flags that it gets in the new volume.
+
+    Either `parent` or `node` must have the flag TRASH. Raises EINVAL if the node is not valid at this position in a trash.
+    """
     is_dir = node.mode >> 12 == _DIR
     if not parent.flags & TRASH:
         if parent.ino == progress.first_ino and node.name == trash.NAME and is_dir:
-            _open(txn, parent.volume, ino, node.trash_days)
+            _register_trash(txn, parent.volume, ino, node.trash_days)
             return node._replace(flags=IMMUTABLE | TRASH)
         return node._replace(flags=0)
     if not parent.flags & IMMUTABLE:
-        return _removed(txn, progress, node, ino)
-    kept = trash.of_volume(txn, parent.volume)
-    is_hour = kept is not None and kept.ino == parent.ino
+        return _relabel(txn, progress, node, ino)
+    trash_record = trash.of_volume(txn, parent.volume)
+    is_hour = trash_record is not None and trash_record.ino == parent.ino
     if not is_dir or not (HOUR.fullmatch(node.name) if is_hour else node.name == b"%d" % node.uid):
         raise FsError(errno.EINVAL, f"the dump's trash has {node.name!r} of mode {node.mode:o} among its own directories")
-    # An hour's end is in the steady time of another cluster, so its days count anew.
+    # An hour's btime is its end in the steady time of another cluster. So its retention starts again from now.
     return node._replace(flags=IMMUTABLE | TRASH, btime_ns=ctx.entry_ns) if is_hour else node._replace(flags=TRASH)
 
 
 def record(txn: WriteTxn, accounting: UsageAccounting, inode: Inode, label: bytes, cookie: int) -> None:
-    """Record the removal of a loaded entry, or bring that up to date. A dump does not say which budgets paid for it: those of
-    its former directory do, if that is known by now. An entry with other names gets no record."""
+    """Create or update the removal record of a loaded trash entry. An entry with other names gets no record.
+
+    A dump does not say which budgets paid for the entry, so those of its former directory are charged, if that has been loaded
+    already.
+    """
     if not inode.parent:
         directory.store(txn, accounting.removals.release(inode))
     elif inode.flags & TRASHED:
         accounting.removals.reweigh(inode)
     else:
         origin = trash.origin_of(label, None)[0]
-        above = accounting.removals.limited_above(inode.volume, origin) if accounting.accounts.has_tree(origin) else ()
-        directory.store(txn, accounting.removals.keep(inode, cookie, above + accounting.removals.limited_owners(inode)))
+        payers = accounting.removals.limited_above(inode.volume, origin) if accounting.accounts.has_tree(origin) else ()
+        directory.store(txn, accounting.removals.keep(inode, cookie, payers + accounting.removals.limited_owners(inode)))
 
 
-def _open(txn: WriteTxn, volume: int, ino: int, days: int) -> None:
+def _register_trash(txn: WriteTxn, volume: int, ino: int, days: int) -> None:
     value = txn.get(keys.volume(volume))
     assert value is not None
     days = parse_settings(codec.decode_volume(volume, value).settings_json).trash_days or min(days, TRASH_DAYS_MAX) or 1
     txn.put(keys.trash(volume), codec.encode_trash(ino, days))
 
 
-def _removed(txn: WriteTxn, progress: LoadRecord, node: LoadedNode, ino: int) -> LoadedNode:
-    """A removed file or directory: its name contains inode numbers, which are replaced."""
+def _relabel(txn: WriteTxn, progress: LoadRecord, node: LoadedNode, ino: int) -> LoadedNode:
+    """Return a trash entry with the inode numbers in its name replaced by those of the new volume."""
     if REMOVED.fullmatch(node.name) is None:
-        raise FsError(errno.EINVAL, f"the dump's trash has something with the name {node.name!r}")
+        raise FsError(errno.EINVAL, f"the dump's trash has an invalid entry with the name {node.name!r}")
     full_name = dict(node.xattrs).get(trash.FULL_NAME) or txn.get(keys.xattr(ino, trash.FULL_NAME))
     parent, name = trash.origin_of(node.name, full_name)
     if 0 < node.removed_from <= progress.nodes_max:

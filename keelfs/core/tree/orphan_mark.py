@@ -20,15 +20,15 @@ _LAYOUTS: Final = [struct.Struct(f">{count}Q") for count in range(_LEVELS + 1)]
 
 
 class OrphanMark(NamedTuple):
-    """The record of an orphan. `unnamed`: made by O_TMPFILE. `above`: its directories, upwards."""
+    """The record of an orphan. `unnamed` is set for O_TMPFILE. `above` lists its former ancestors, from the bottom up."""
 
     unnamed: bool
     above: tuple[int, ...]
 
 
 def encode(above: Sequence[int] = (), *, unnamed: bool = False) -> bytes:
-    kept = above[-_LEVELS:]
-    return _HEADS[unnamed] + _LAYOUTS[len(kept)].pack(*kept)
+    topmost = above[-_LEVELS:]
+    return _HEADS[unnamed] + _LAYOUTS[len(topmost)].pack(*topmost)
 
 
 def decode(value: bytes) -> OrphanMark:

@@ -18,7 +18,7 @@ def hour_name(now_ns: int) -> bytes:
     return _name_of_hour(now_ns // _HOUR_NS)
 
 
-@lru_cache(16)  # every removal asks
+@lru_cache(16)  # called for every removal
 def _name_of_hour(hours: int) -> bytes:
     days, hour = divmod(hours, 24)
     # Years begin in March here, so that a leap day is the last one of its year, and every 400 years are the same.

@@ -5,9 +5,9 @@ leader continues the work. The value records the progress: pairs of a directory 
 only avoids scanning deleted entries again; the work ends when a scan from the start finds nothing. A directory that is deep in
 the tree becomes a detached tree of its own, so that no step has to walk far.
 
-Inodes are deleted directly here, without becoming orphans first, which would double the work. So the leader says which inodes
-are open (`spared`); these stay as orphans. It cannot know who has opened inodes that were created or had another name when it
-checked, so those stay too.
+Inodes are deleted directly here, without becoming orphans first, which would double the work. So the leader lists the open
+inodes (`spared`), which become orphans instead. So do inodes that were created after the leader's check, or had another name at
+that time, because it cannot know whether they are open.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 _DIR: Final = 4
 #: Files with more chunks are left to Reap, which deletes them in steps.
 CHUNKS_MAX: Final = 64
-#: This much of the work of inode_removal.py is as much as one inode.
+#: This many units of work in inode_removal.py count as one inode.
 _WORK_PER_INODE: Final = 3
-#: The work of a file's first chunk is part of that of its inode.
-_ONE_CHUNK: Final = 4
+#: The work of a file's first chunk, which is included in the cost of its inode.
+_FIRST_CHUNK_WORK: Final = 4
 #: A subdirectory below this many levels is detached.
 _LEVELS_MAX: Final = 24
 #: Entries that are read at a time, on each level.
@@ -52,8 +52,7 @@ class Spared(NamedTuple):
 
 
 def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
-    """Detach a directory, empty or not, whose entry was deleted, so that it will be removed. Returns the changed inode, not
-    stored yet."""
+    """Detach a directory whose entry was deleted, for removal in the background. Return the inode, which the caller stores."""
     accounting = ctx.accounting
     accounting.add_to_directory(inode.parent, accounting.cost_with_contents(inode), -1)
     inode = accounting.removals.abandon(inode, inode.parent, Stage.LEAVING)
@@ -63,20 +62,22 @@ def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
 
 
 def of_volume(txn: ReadTxn, volume: int) -> Iterator[tuple[int, dict[int, int]]]:
-    """Every detached tree: its top directory and the progress of its removal."""
+    """Yield the root's inode number and the removal progress of each detached tree in a volume."""
     for key, value in txn.scan(keys.detacheds(volume), keys.trash(volume)):
         yield keys.number_at(key, 5), dict(codec.decode_ranges(value))
 
 
 def among(txn: ReadTxn, volume: int, inodes: Iterable[int]) -> list[int] | None:
-    """Those of the inodes whose only name is in a detached tree of the volume. None if they are in more directories than one
-    walk reaches."""
-    places: dict[int, list[int]] = {}
+    """Return the given inodes whose only name is in a detached tree of the volume.
+
+    Returns None if they are spread over more directories than one bounded walk reaches.
+    """
+    by_directory: dict[int, list[int]] = {}
     for ino in inodes:
         value = txn.get(keys.inode(ino))
         inode = None if value is None else codec.decode_inode(ino, value)
         if inode is not None and inode.volume == volume and inode.nlink and (inode.parent or inode.is_dir):
-            places.setdefault(inode.parent or ino, []).append(ino)
+            by_directory.setdefault(inode.parent or ino, []).append(ino)
     parents: dict[int, int] = {}
     is_inside: dict[int, bool] = {}
 
@@ -84,14 +85,14 @@ def among(txn: ReadTxn, volume: int, inodes: Iterable[int]) -> list[int] | None:
         value = txn.get(keys.tree(number))
         return parents.setdefault(number, 0 if value is None else codec.parent_of_account(value))
 
-    for _, chain in ancestors.climb(places, parent_of):
+    for _, chain in ancestors.climb(by_directory, parent_of):
         if chain:
-            above = parents[chain[-1]]
-            found = is_inside[above] if above else txn.get(keys.detached(volume, chain[-1])) is not None
-            is_inside.update(dict.fromkeys(chain, found))
-    if not places.keys() <= is_inside.keys():
+            parent = parents[chain[-1]]
+            is_detached = is_inside[parent] if parent else txn.get(keys.detached(volume, chain[-1])) is not None
+            is_inside.update(dict.fromkeys(chain, is_detached))
+    if not by_directory.keys() <= is_inside.keys():
         return None
-    return [ino for place, named in places.items() if is_inside[place] for ino in named]
+    return [ino for number, children in by_directory.items() if is_inside[number] for ino in children]
 
 
 class _Level:
@@ -111,7 +112,9 @@ class _Level:
 
 
 class TreeRemoval:
-    """The removal work of one operation: deletes the contents of directories, deepest first, until `left` is used up."""
+    """The removal work of one operation. It deletes directory contents, deepest first, until the work budget `left`
+    is spent.
+    """
 
     def __init__(self, txn: WriteTxn, ctx: Context, limit: int, spared: Spared = Spared()) -> None:  # noqa: B008  # immutable
         self._txn = txn
@@ -119,31 +122,32 @@ class TreeRemoval:
         self._spared = spared
         self.left = limit
         self.removed = 0  # names and inodes
-        self.slices = 0  # that went to the delete queue
-        self.survivors: dict[int, tuple[Inode, int]] = {}  # that have other names or are open
+        self.slices = 0  # slices put into the delete queue
+        self.survivors: dict[int, tuple[Inode, int]] = {}  # files that have other names or are open
         self.deleted: list[int] = []
-        self._locked = next(iter(txn.scan(keys.LOCKS)), None) is not None  # checked once, not for each of thousands of files
+        # Check once whether any lock exists, instead of once for each of thousands of files.
+        self._may_have_locks = next(iter(txn.scan(keys.LOCKS)), None) is not None
 
     def remove_tree(self, top: Inode, trail: dict[int, int]) -> None:
         """Continue removing a detached tree."""
         key = keys.detached(top.volume, top.ino)
-        left = self.clear(top, trail)
-        if left is None and self.left > 0:
+        progress = self.clear(top, trail)
+        if progress is None and self.left > 0:
             self.remove_empty_directory(top)
             self._txn.delete(key)
         else:
-            self._txn.put(key, codec.encode_ranges(left or []))
+            self._txn.put(key, codec.encode_ranges(progress or []))
 
     def clear(self, top: Inode, trail: dict[int, int]) -> list[tuple[int, int]] | None:
         """Remove everything below `top`. Returns None when nothing is left, otherwise the progress."""
         levels = [_Level(top, trail.get(top.ino, 0))]
         while self.left > 0:
             level = levels[-1]
-            below = self._remove_files(level, trail)
-            if below is not None and len(levels) < _LEVELS_MAX:
-                levels.append(below)
-            elif below is not None:
-                self._split_off(level, below)
+            subdir = self._remove_files(level, trail)
+            if subdir is not None and len(levels) < _LEVELS_MAX:
+                levels.append(subdir)
+            elif subdir is not None:
+                self._split_off(level, subdir)
             elif self.left <= 0:
                 break
             elif level.skipped:  # entries added in the meantime may come before `after`
@@ -159,16 +163,16 @@ class TreeRemoval:
 
     def remove_inode(self, inode: Inode) -> None:
         """Remove an inode that has no entry, or one step of it if it is a large file."""
-        left, slices, work = inode_removal.shrink(self._txn, self._ctx, inode, CHUNKS_MAX, locked=self._locked)
-        if left is None:
+        remainder, slices, work = inode_removal.shrink(self._txn, self._ctx, inode, CHUNKS_MAX, locked=self._may_have_locks)
+        if remainder is None:
             self._ctx.accounting.remove_inode(inode)
             self.deleted.append(inode.ino)
         else:
-            directory.store(self._txn, left)
+            directory.store(self._txn, remainder)
         self._count(slices, work)
 
     def remove_file(self, inode: Inode, parent: int) -> None:
-        """Remove a file whose only entry, in `parent`, was deleted. Its space is free, even if this takes more steps."""
+        """Remove a file whose only entry, in `parent`, was deleted. Its space counts as free even if more steps are needed."""
         accounting = self._ctx.accounting
         if self._remove_file(inode, parent):
             accounting.add_to_directory(parent, accounting.charge_files([inode], -1), -1)
@@ -176,15 +180,15 @@ class TreeRemoval:
             accounting.removals.abandon(accounting.removals.release(self.survivors[inode.ino][0]), parent, Stage.LEAVING)
 
     def above(self, ino: int) -> list[int]:
-        """A directory outside the tree, and all above it. The walk counts as work."""
-        found = self._ctx.accounting.above(ino)
-        self.left -= len(found) // _LEVELS_PER_INODE
-        return found
+        """Return a directory outside the tree and its ancestors, and charge the walk to the work budget."""
+        chain = self._ctx.accounting.above(ino)
+        self.left -= len(chain) // _LEVELS_PER_INODE
+        return chain
 
     def _count(self, slices: int, work: int = 0) -> None:
         self.slices += slices
         self.removed += 1
-        self.left -= 1 + max(work - _ONE_CHUNK, 0) // _WORK_PER_INODE
+        self.left -= 1 + max(work - _FIRST_CHUNK_WORK, 0) // _WORK_PER_INODE
 
     def _settle(self, level: _Level) -> None:
         """Store a directory's inode after it lost subdirectories."""
@@ -194,35 +198,37 @@ class TreeRemoval:
             level.subdirs = 0
 
     def _remove_files(self, level: _Level, trail: dict[int, int]) -> _Level | None:
-        """Remove entries of a directory up to its next subdirectory, and return that. None at the end of the directory or of
-        the step."""
+        """Remove a directory's entries up to its next subdirectory, and return that subdirectory.
+
+        Returns None at the end of the directory, or when the work budget is spent.
+        """
         txn, parent = self._txn, level.inode.ino
-        gone: list[Inode] = []
-        below = None
+        deleted_files: list[Inode] = []
+        subdir = None
         while self.left > 0:
-            pair = next(level.page, None) or self._turn_page(level)
+            pair = next(level.page, None) or self._next_page(level)
             if pair is None:
                 break
             cookie = keys.number_at(pair[0], 9)
             ino, kind, name = codec.decode_listing(pair[1])
             inode = load_known(txn, ino)
             if kind == _DIR:
-                below = _Level(inode, trail.get(ino, 0), name, cookie)
+                subdir = _Level(inode, trail.get(ino, 0), name, cookie)
                 break
             directory.delete_entry(txn, parent, name, cookie)
             level.after = cookie
             if self._remove_file(inode, parent):
-                gone.append(inode)
-        if gone:
+                deleted_files.append(inode)
+        if deleted_files:
             accounting = self._ctx.accounting
-            accounting.add_to_directory(parent, accounting.charge_files(gone, -1), -1)
-        return below
+            accounting.add_to_directory(parent, accounting.charge_files(deleted_files, -1), -1)
+        return subdir
 
-    def _turn_page(self, level: _Level) -> tuple[bytes, bytes] | None:
+    def _next_page(self, level: _Level) -> tuple[bytes, bytes] | None:
         """Read the next page of a directory. Nothing else changes the directory within an operation, so a page stays valid."""
         parent = level.inode.ino
-        found = self._txn.scan(keys.listings(parent), keys.listing(parent, level.after))
-        level.page = iter(list(islice(found, min(self.left, _PAGE))))
+        entries = self._txn.scan(keys.listings(parent), keys.listing(parent, level.after))
+        level.page = iter(list(islice(entries, min(self.left, _PAGE))))
         return next(level.page, None)
 
     def _remove_file(self, inode: Inode, parent: int) -> bool:
@@ -231,38 +237,38 @@ class TreeRemoval:
         txn, ctx = self._txn, self._ctx
         slices = work = 0
         if inode.nlink == 1 and not self._spared.has(inode):
-            left, slices, work = inode_removal.shrink(txn, ctx, inode, CHUNKS_MAX, locked=self._locked)
-            if left is None:
+            remainder, slices, work = inode_removal.shrink(txn, ctx, inode, CHUNKS_MAX, locked=self._may_have_locks)
+            if remainder is None:
                 self._count(slices, work)
-                self.survivors.pop(inode.ino, None)  # it was added for its other name, removed in this step
+                self.survivors.pop(inode.ino, None)  # it is listed if this step has removed another of its names
                 self.deleted.append(inode.ino)
                 return True
-            inode = left
+            inode = remainder
         had_backlog = inode.nlink == 2 and txn.get(keys.backlog(inode.ino)) is not None
         inode = directory.lose_name(txn, ctx, inode, parent)
         directory.store(txn, inode)
         self.survivors[inode.ino] = inode, parent
-        if had_backlog and inode.parent:  # the directory of its last name has been charged
+        if had_backlog and inode.parent:  # count the work of charging the directory of its last name
             self.above(inode.parent)
         self._count(slices, work)
         return False
 
-    def _remove_directory(self, above: _Level, level: _Level) -> None:
+    def _remove_directory(self, parent: _Level, level: _Level) -> None:
         """Remove an empty directory and its entry."""
-        self._remove_entry(above, level)
-        self._ctx.accounting.add_to_directory(above.inode.ino, cost_of(level.inode), -1)
+        self._remove_entry(parent, level)
+        self._ctx.accounting.add_to_directory(parent.inode.ino, cost_of(level.inode), -1)
         self.remove_empty_directory(level.inode)
 
-    def _split_off(self, above: _Level, level: _Level) -> None:
+    def _split_off(self, parent: _Level, level: _Level) -> None:
         """Make a subdirectory a detached tree, for a later step."""
-        self._remove_entry(above, level)
+        self._remove_entry(parent, level)
         directory.store(self._txn, detach(self._txn, self._ctx, level.inode))
         self._count(0)
 
-    def _remove_entry(self, above: _Level, level: _Level) -> None:
-        directory.delete_entry(self._txn, above.inode.ino, level.name, level.cookie)
-        above.after = level.cookie
-        above.subdirs += 1
+    def _remove_entry(self, parent: _Level, level: _Level) -> None:
+        directory.delete_entry(self._txn, parent.inode.ino, level.name, level.cookie)
+        parent.after = level.cookie
+        parent.subdirs += 1
 
     def remove_empty_directory(self, inode: Inode) -> None:
         """Remove an empty directory that has no entry, or whose entry the caller removes."""
