@@ -28,7 +28,10 @@ class JobProcess:
 
 @dataclass(frozen=True, slots=True)
 class BatchJob:
-    """What a job's processes have in common. Either one is enough, because some programs clear their environment."""
+    """Identifies a job's processes by an environment variable and a process group.
+
+    A process needs to match only one of the two, because some programs clear their environment.
+    """
 
     variable: bytes  # NAME=VALUE
     group: int  # the process group that has started the mount
@@ -50,7 +53,7 @@ def own_job() -> BatchJob | None:
 
 
 def running(pid: int) -> JobProcess | None:
-    """The process with this number. None if it has ended, or is not visible."""
+    """Return the process with this PID, or None if it has exited or is not visible."""
     try:
         lines = Path(f"/proc/{pid}/status").read_bytes().split(b"\n")
         fields = {words[0]: words[1] for words in map(bytes.split, lines) if len(words) > 1}
@@ -64,11 +67,11 @@ def running(pid: int) -> JobProcess | None:
 
 def lineage(pid: int) -> list[int]:
     """A process and its visible ancestors."""
-    found: list[int] = []
-    while pid not in found and (process := running(pid)) is not None:
-        found.append(pid)
+    pids: list[int] = []
+    while pid not in pids and (process := running(pid)) is not None:
+        pids.append(pid)
         pid = process.parent
-    return found
+    return pids
 
 
 def _environment(pid: int) -> list[bytes]:

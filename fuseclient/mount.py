@@ -1,4 +1,4 @@
-"""A mount: puts the client's parts (assembly.py) behind the kernel, and shuts them down.
+"""Runs a mount: starts the client's parts (assembly.py), connects them to the kernel, and shuts them down.
 
     kernel -> driver -> FileSystem -> MetaClient -> server
                              |
@@ -81,7 +81,7 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from keelfs.fuseclient.takeover.worker import Worker
 
-    #: Publishes the statistics, if there are any, while the mount lasts.
+    #: Publishes the mount's statistics while the returned context is open. It gets None if statistics are disabled.
     Exporter = Callable[[MetaClient, Statistics | None], contextlib.AbstractAsyncContextManager[object]]
 
 #: Options of mount(8) and the fields of kernel_mount.MountOptions that they set.
@@ -127,10 +127,10 @@ class MountConfig(ClientConfig):
     attr_ttl_s: float = 1.0
     entry_ttl_s: float = 1.0
     driver: str = "kernel"
-    status_socket: Path | None = None  # storing_status.py
+    status_socket: Path | None = None  # see storing_status.py
     version: str = ""  # for reports
     statistics: bool = True
-    statistics_socket: Path | None = None  # statistics/endpoint.py
+    statistics_socket: Path | None = None  # see statistics/endpoint.py
     exporters: tuple[Exporter, ...] = ()
     worker: Worker | None = None  # if the mount has a holder (docs/concepts/takeover.md)
     passed_fd: int | None = None  # the FUSE descriptor of a mount that the parent process has made
@@ -145,7 +145,7 @@ class MountConfig(ClientConfig):
         return str(self.mountpoint)
 
     def under(self, terms: Terms) -> MountConfig:
-        """The configuration with the options that a grant and a user namespace imply."""
+        """Return this configuration, adjusted to the terms of the grant and to the process's user namespace."""
         squash = Squash("all", terms.users[0], terms.groups[0]) if terms.squash else self.squash
         if (user := outer_user()) is not None:
             if squash.who == "none":  # under a grant with users, the server checks every caller anyway
@@ -158,19 +158,19 @@ class MountConfig(ClientConfig):
         selinux = tuple(option for option in self.options if option.startswith(kernel_mount.SELINUX_OPTIONS))
         unknown = [option for option in self.options if option not in (*OPTIONS, *selinux)]
         if unknown:
-            known = ", ".join(sorted(OPTIONS))
+            valid_options = ", ".join(sorted(OPTIONS))
             raise ClientError(
-                f"there is no mount option {', '.join(unknown)}; the options are {known}", exit_code=ExitCode.USAGE
+                f"there is no mount option {', '.join(unknown)}; the options are {valid_options}", exit_code=ExitCode.USAGE
             )
         if "allow_root" in self.options and (os.geteuid() or "allow_other" in self.options):
-            why = "allow_root works only if root mounts, and not together with allow_other; leave it out"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
+            message = "allow_root works only if root mounts, and not together with allow_other; leave it out"
+            raise ClientError(message, exit_code=ExitCode.USAGE)
         # Only root, or /etc/fuse.conf, can give other users access to a mount.
-        chosen: dict[str, Any] = {"allow_other": os.geteuid() == 0, "selinux": selinux}
-        chosen.update(OPTIONS[option] for option in self.options if option in OPTIONS)
+        fields: dict[str, Any] = {"allow_other": os.geteuid() == 0, "selinux": selinux}
+        fields.update(OPTIONS[option] for option in self.options if option in OPTIONS)
         # If all users are squashed, the caller's uid says nothing about its permissions: the kernel must not check them.
-        checks = self.squash.who != "all"
-        return kernel_mount.MountOptions(fsname=self.source or str(self.url), default_permissions=checks, **chosen)
+        kernel_checks = self.squash.who != "all"
+        return kernel_mount.MountOptions(fsname=self.source or str(self.url), default_permissions=kernel_checks, **fields)
 
 
 def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
@@ -186,8 +186,8 @@ def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
             f"--passthrough does not work with --driver {config.driver}; remove one of them", exit_code=ExitCode.USAGE
         )
     if config.direct_read_bytes and (config.driver != "kernel" or linux_version(os.uname().release) < (6, 6)):
-        why = "--direct-reads needs Linux 6.6 and --driver kernel, or shared mappings would fail; mount without it"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = "--direct-reads needs Linux 6.6 and --driver kernel, or shared mappings would fail; mount without it"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     options = config.mount_options()
     if config.mounts:
         kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
@@ -206,7 +206,8 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
 async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> MetaClient:
     pid = os.getpid() if config.worker is None else os.getppid()  # the session outlasts a worker
     name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
-    router = None if options.sync or options.dirsync else Router  # with leases, the mount answers before the servers do
+    # A leaseholder answers a change before the servers have it, which would break `sync` and `dirsync`.
+    router = None if options.sync or options.dirsync else Router
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
     if config.worker is not None:
         return await config.worker.connect(
@@ -251,7 +252,8 @@ async def _serve_parts(
     set_aside = SetAsideList(str(config.mountpoint.absolute()), config.status_socket and listing_of(config.status_socket))
     enable_set_aside(meta, data, files, set_aside)
     log_archived_paths(meta, data, files, set_aside.top)
-    meter = await _start_statistics(config, meta, store, data, files, set_aside, stack)  # they outlast `close`, which may hang
+    # Start the statistics first, so that they are still served during `files.close`, which may hang.
+    meter = await _start_statistics(config, meta, store, data, files, set_aside, stack)
     stack.push_async_callback(files.close)
     follow_settings(meta, parts, files, sync=options.sync)
     _warn_of_new_terms(meta)
@@ -264,15 +266,15 @@ async def _serve_parts(
     if not skips_opens:
         operations = tree = _with_attached(config, options, VolumeClient(meta, files, operations), parts, set_aside, stack)
         status.attached = config.mounted.volumes = tree.volumes
-    # Not later: once it is mounted, a look at the mountpoint would wait for this process.
-    watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None and config.mounts else None
+    # Resolve the path before mounting. Afterwards, any access to the mountpoint would wait for this process.
+    real_mountpoint = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None and config.mounts else None
 
     config.mounted.is_passed = config.passed_fd is not None
 
     def announce() -> None:
-        config.mounted.device = _device_of(driver, watched)
-        if watched is not None:
-            stack.enter_context(watchdog(watched))
+        config.mounted.device = _device_of(driver, real_mountpoint)
+        if real_mountpoint is not None:
+            stack.enter_context(watchdog(real_mountpoint))
         event = "taken over" if worker is not None and worker.continues else "mounted"
         log.info(event, url=str(config.url), mountpoint=str(config.mountpoint), driver=config.driver)
         ready()
@@ -285,9 +287,9 @@ async def _serve_parts(
 
 
 def _device_of(driver: Driver, mountpoint: str | None) -> str | None:
-    """The mount's device number as in mountinfo, if this process can learn it."""
-    if mountpoint is not None and (found := mounted_at(mountpoint)) is not None:
-        return found.device
+    """Return the mount's device number as mountinfo shows it, or None if this process cannot determine it."""
+    if mountpoint is not None and (mount_entry := mounted_at(mountpoint)) is not None:
+        return mount_entry.device
     if not isinstance(driver, KernelDriver):
         return None
     with contextlib.suppress(OSError, KeyError):
@@ -303,10 +305,12 @@ def _with_attached(
     set_aside: SetAsideList,
     stack: contextlib.AsyncExitStack,
 ) -> Junctions:
+    """Return operations that serve the volume `top` and the volumes that are attached at its junctions."""
+
     async def adapt(meta: MetaClient) -> Callable[[FileSystem], Operations]:
         if meta.settings.acl and not config.squash.maps_all and not top.files.acl:
-            why = f"volume {meta.url.volume!r} has ACLs, and this mount enforces none; mount that volume by itself"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
+            message = f"volume {meta.url.volume!r} has ACLs, and this mount enforces none; mount that volume by itself"
+            raise ClientError(message, exit_code=ExitCode.USAGE)
         _check_idmap(config, options, meta.terms)
         await _require_outside(config, meta.settings)
         return config.under(meta.terms).squash.wrap
@@ -318,16 +322,19 @@ def _with_attached(
 
 
 def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms: Terms) -> None:
-    """Raise ClientError if the option idmap cannot be used. kernel/idmap.py only guesses uids, so no right may depend on
-    them. And the kernel fixes the option when it mounts."""
+    """Raise ClientError if the option idmap cannot be used.
+
+    With it, kernel/idmap.py has to guess the uids of callers, so no permission may depend on them. A takeover cannot change the
+    option, because it is negotiated with the kernel only once.
+    """
     if config.worker is not None and config.worker.has(InitFlag.ALLOW_IDMAP, wanted=options.idmap) != options.idmap:
         raise ClientError("cannot add or remove the option idmap on a running mount. Unmount, and mount again")
     if options.idmap and outer_user() is not None:
-        why = "the option idmap does not work in a plain user's own user namespace; mount without it, or as root"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = "the option idmap does not work in a plain user's own user namespace; mount without it, or as root"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     if options.idmap and (config.driver != "kernel" or config.squash.who != "none" or terms.users):
-        why = "the option idmap does not work with --squash, --driver pyfuse3 or a grant that names users; mount without it"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = "the option idmap does not work with --squash, --driver pyfuse3 or a grant that names users; mount without it"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
 
 
 def _check_direct_reads(config: MountConfig, attachment: Attachment) -> None:
@@ -341,13 +348,16 @@ def _check_direct_reads(config: MountConfig, attachment: Attachment) -> None:
 
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:
-    """Whether SnapshotCalls serves the mount. Raises ClientError."""
+    """Return whether the mount works without OPEN requests, through SnapshotCalls.
+
+    Raises ClientError if a running mount already works that way, and this worker cannot continue it.
+    """
     bypasses_pages = config.passthrough_bytes or config.direct_read_bytes
     needs_opens = config.driver != "kernel" or bypasses_pages or config.squash.who != "none" or config.squash.inside
     # Under a grant with users, only the server can check an open.
-    wanted = bool(attachment.snapshot) and is_read_only and not needs_opens and not attachment.terms.users
-    wanted = wanted and is_safe_without_opens(os.uname().release)
-    skips = wanted if config.worker is None else config.worker.skips_opens(attachment.snapshot, wanted=wanted)
+    can_skip = bool(attachment.snapshot) and is_read_only and not needs_opens and not attachment.terms.users
+    can_skip = can_skip and is_safe_without_opens(os.uname().release)
+    skips = can_skip if config.worker is None else config.worker.skips_opens(attachment.snapshot, wanted=can_skip)
     if skips and needs_opens:
         raise ClientError(
             "cannot add direct reads, passthrough or squashing to a running mount of a snapshot. Unmount, and mount again"
@@ -390,10 +400,10 @@ async def _export_later(exporter: Exporter, meta: MetaClient, statistics: Statis
 
 
 def _warn_of_new_terms(meta: MetaClient) -> None:
-    first = meta.terms
+    initial_terms = meta.terms
 
     def warn(attachment: Attachment) -> None:
-        if (first.read_only and not attachment.terms.read_only) or first.squash != attachment.terms.squash:
+        if (initial_terms.read_only and not attachment.terms.read_only) or initial_terms.squash != attachment.terms.squash:
             log.warning("the grant has changed, but the kernel keeps its options; mount again to use the grant fully")
 
     meta.events.attached.subscribe(warn)
@@ -402,17 +412,17 @@ def _warn_of_new_terms(meta: MetaClient) -> None:
 async def _require_outside(config: MountConfig, settings: VolumeSettings) -> None:
     """Refuse a mountpoint that would hide the volume's store or the cache: the mount would wait for itself forever."""
     stores = [url for url in (settings.store_url, settings.mirror_store, settings.previous_store) if url and is_local(url)]
-    needed = [(unquote(urlsplit(url).path), "the volume's data") for url in stores]
+    local_paths = [(unquote(urlsplit(url).path), "the volume's data") for url in stores]
     if config.has_cache(settings):
-        needed += [(os.fspath(one), "the block cache") for one in config.cache.directories]
+        local_paths += [(os.fspath(directory), "the block cache") for directory in config.cache.directories]
     if config.passthrough_bytes:
-        needed.append((os.fspath(config.cache.directories[0]), "the passthrough copies"))
-    paths = (os.fspath(config.mountpoint), *(path for path, _ in needed))
+        local_paths.append((os.fspath(config.cache.directories[0]), "the passthrough copies"))
+    paths = (os.fspath(config.mountpoint), *(path for path, _ in local_paths))
     mountpoint, *resolved = await asyncio.gather(*map(_resolved, paths))
-    for (path, what), real in zip(needed, resolved, strict=True):
-        if Path(real).is_relative_to(mountpoint):
+    for (path, contents), real_path in zip(local_paths, resolved, strict=True):
+        if Path(real_path).is_relative_to(mountpoint):
             raise ClientError(
-                f"cannot mount on {config.mountpoint}: the mount would hide {path}, which holds {what}. Choose another "
+                f"cannot mount on {config.mountpoint}: the mount would hide {path}, which holds {contents}. Choose another "
                 "directory",
                 exit_code=ExitCode.USAGE,
             )
@@ -430,12 +440,13 @@ def _file_system(
     reservation: QuotaReservation,
 ) -> FileSystem:
     # The kernel lets root use any cached name. With squashing, no names are cached, so that every lookup comes here.
-    squashed, strong = config.squash.who != "none", config.consistency == "strong"
+    squashed = config.squash.who != "none"
+    strong = config.consistency == "strong"
     entry_ttl_s = 0.0 if squashed or strong else config.entry_ttl_s
     # A kernel that enforces ACLs checks the caller's own uid, not the squashed one.
     # A passed mount may lack default_permissions, as Apptainer's does. With ACLs, the kernel turns that option on.
     acl = (meta.settings.acl or config.passed_fd is not None) and not config.squash.maps_all
-    chosen = FileSystemOptions(
+    fs_options = FileSystemOptions(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
         prefetch=config.prefetch,
@@ -445,7 +456,7 @@ def _file_system(
         acl=acl if config.worker is None else config.worker.has(InitFlag.POSIX_ACL, wanted=acl),
         diratime=not options.nodiratime,
     )
-    return FileSystem(meta, data, chosen, reservation=reservation)
+    return FileSystem(meta, data, fs_options, reservation=reservation)
 
 
 class Driver(Protocol):
@@ -461,24 +472,26 @@ class Driver(Protocol):
 async def _kernel_driver(
     config: MountConfig, options: kernel_mount.MountOptions, operations: Operations, meter: RequestMeter | None
 ) -> AsyncIterator[Driver]:
-    wanted = WANTED | (InitFlag.POSIX_ACL if operations.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
-    wanted |= InitFlag.ALLOW_IDMAP if options.idmap else 0
-    chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid).for_buffer(config.buffer_bytes)
+    init_flags = (
+        WANTED | (InitFlag.POSIX_ACL if operations.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
+    )
+    init_flags |= InitFlag.ALLOW_IDMAP if options.idmap else 0
+    driver_options = DriverOptions(wanted=int(init_flags), suid=not options.nosuid).for_buffer(config.buffer_bytes)
     if isinstance(operations, SnapshotCalls):
-        chosen = chosen.without_opens()
+        driver_options = driver_options.without_opens()
     if config.worker is not None:
-        async with config.worker.driver(config.mountpoint, options, chosen, operations, meter) as recording:
+        async with config.worker.driver(config.mountpoint, options, driver_options, operations, meter) as recording:
             yield recording
         return
     if config.passed_fd is not None:
         with open(config.passed_fd, "rb", buffering=0):  # noqa: ASYNC230  # it only closes the descriptor
-            yield KernelDriver(config.passed_fd, operations, chosen, meter=meter)
+            yield KernelDriver(config.passed_fd, operations, driver_options, meter=meter)
         return
     mounted = await asyncio.to_thread(kernel_mount.mount, config.mountpoint, options)
     try:
-        driver = KernelDriver(mounted.fd, operations, chosen, mount=mounted, meter=meter)
+        driver = KernelDriver(mounted.fd, operations, driver_options, mount=mounted, meter=meter)
         async with BackgroundTasks() as tasks:
-            tasks.start(_read_ahead(driver, mounted))
+            tasks.start(_set_read_ahead(driver, mounted))
             yield driver
     finally:
         with contextlib.suppress(ClientError):
@@ -491,15 +504,15 @@ def _passthrough(
 ) -> contextlib.AbstractAsyncContextManager[None]:
     if not isinstance(driver, KernelDriver):
         return contextlib.nullcontext()
-    # A file that was read is copied only if its blocks can still be here. Otherwise the store would send them twice.
-    is_near = is_local(meta.settings.mirror_store or meta.settings.store_url)
-    read_bytes = config.passthrough_bytes if is_near else config.cache.limit_bytes
+    # A file that was read is copied only if its blocks can still be on this machine. Otherwise they would be downloaded twice.
+    is_store_local = is_local(meta.settings.mirror_store or meta.settings.store_url)
+    read_bytes = config.passthrough_bytes if is_store_local else config.cache.limit_bytes
     limits = CopyLimits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted, config.cache.free_share)
     wrap = operations.wrap if isinstance(operations, Junctions) else driver.wrap
     return passing_through(files, driver, wrap, meta, limits, config.cache.directories[0], config.worker)
 
 
-async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.KernelMount) -> None:
+async def _set_read_ahead(driver: KernelDriver, mounted: kernel_mount.KernelMount) -> None:
     await driver.ready.wait()
     mounted.set_read_ahead()
 
@@ -520,15 +533,16 @@ async def _serve_driver(driver: Driver, ready: Callable[[], None]) -> None:
     """Serve until the mount is unmounted or a signal arrives."""
     async with BackgroundTasks(awaited=True) as awaited, BackgroundTasks() as tasks:
         serving = awaited.start(driver.serve(), "fuse driver")
-        stop_once = cache(lambda: tasks.start(driver.stop()))  # two unmounts at once could also remove the mount below
+        # Stop only once. Two concurrent unmounts could also remove a mount that is underneath this one.
+        stop_once = cache(lambda: tasks.start(driver.stop()))
         for number in signals.stopping():
             asyncio.get_running_loop().add_signal_handler(number, stop_once)
-        waiting = tasks.start(driver.ready.wait())
-        await asyncio.wait({waiting, serving}, return_when=asyncio.FIRST_COMPLETED)
-        if waiting.done():
+        ready_wait = tasks.start(driver.ready.wait())
+        await asyncio.wait({ready_wait, serving}, return_when=asyncio.FIRST_COMPLETED)
+        if ready_wait.done():
             ready()
             gc.collect()
             gc.freeze()  # objects built at startup live as long as the mount
-        waiting.cancel()
+        ready_wait.cancel()
         await serving
         await tasks.wait()  # for an unmount that a signal has begun

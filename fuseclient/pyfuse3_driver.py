@@ -12,7 +12,7 @@ The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
 - Expiry of names: they are cached for at most 1 s, and another mount's lease waits that long.
 - CREATE and REPLACE of setxattr: pyfuse3 emulates them with a getxattr first, so two calls may race.
 
-A request costs about four times the CPU.
+A request costs about four times as much CPU time as with the default driver.
 
 pyfuse3 keeps its session in module globals, so there can be only one mount per process. The adapter assigns its own handles:
 pyfuse3 identifies a file only by its handle, but Operations also needs the inode.
@@ -79,7 +79,7 @@ class DriverHandle(NamedTuple):
     ino: int
     fh: int
     is_direct: bool = False
-    user: int = 0  # who has opened the file
+    user: int = 0  # the uid that opened the file
 
 
 class _Handles(dict[int, DriverHandle]):
@@ -102,7 +102,10 @@ class _Handles(dict[int, DriverHandle]):
 
 
 class Adapter(pyfuse3.Operations):
-    """Implements pyfuse3's handlers with Operations. Errors other than FsError are logged and become EIO, or pyfuse3 exits."""
+    """Implements pyfuse3's handlers with Operations.
+
+    Errors other than FsError are logged and become EIO, because pyfuse3 would exit on them.
+    """
 
     supports_dot_lookup = False
     enable_writeback_cache = False
@@ -129,12 +132,14 @@ class Adapter(pyfuse3.Operations):
 
     # --- translation
 
-    async def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
-        """Call one of the Operations."""
+    async def _invoke(self, name: str, *arguments: Any, **options: Any) -> Any:
+        """Call the operation with this name, and record it in the statistics. Raises pyfuse3.FUSEError if it fails."""
         self.requests[name] += 1
         if isinstance(caller := arguments[-1], Caller):
             USER.set(caller.uid)
-        meter, began_s, waiting, value, code = self._meter, monotonic(), None, None, 0
+        meter = self._meter
+        began_s = monotonic()
+        meter_key, value, code = None, None, 0
         try:
             if (renewal := self._operations.check_lease()) is not None:
                 await renewal
@@ -143,7 +148,7 @@ class Adapter(pyfuse3.Operations):
                 value = eager.start(value)
             if inspect.isawaitable(value):
                 if meter is not None:
-                    meter.begin(waiting := object(), _call(meter.lanes[name].waiting, began_s, arguments))
+                    meter.begin(meter_key := object(), _describe_call(meter.lanes[name].waiting, began_s, arguments))
                 value = await value
         except FsError as refusal:
             code = refusal.errno
@@ -151,19 +156,19 @@ class Adapter(pyfuse3.Operations):
             log.exception("%s failed", name)
             code = errno.EIO
         finally:
-            if meter is not None and waiting is not None:
-                meter.end(waiting, monotonic(), value, code)
+            if meter is not None and meter_key is not None:
+                meter.end(meter_key, monotonic(), value, code)
             elif meter is not None:
                 lane, now_s = meter.lanes[name].at_once, monotonic()
                 lane.countdown -= 1
                 if lane.countdown <= 0 or now_s - began_s >= meter.record_from_s:
-                    meter.record(_call(lane, began_s, arguments), now_s, value, code)
+                    meter.record(_describe_call(lane, began_s, arguments), now_s, value, code)
         if code:
             self._totals.errors += code == errno.EIO
             raise pyfuse3.FUSEError(code)
         return value
 
-    async def _dropped(self, ino: int) -> None:
+    async def _wait_for_page_drop(self, ino: int) -> None:
         """Wait until the kernel has dropped the old pages of an inode (fuseclient/kernel/notify.py)."""
         if (dropped := self.notifications.dropped(ino)) is not None:
             await asyncio.wait([dropped])
@@ -171,19 +176,19 @@ class Adapter(pyfuse3.Operations):
     def _attributes(self, attr: Attr) -> Any:
         self.notifications.overtake(attr.ino)
         f = attr.fields
-        made = pyfuse3.EntryAttributes()
-        made.st_ino = self.nodes.nodeid(f.ino)
-        made.st_mode, made.st_nlink, made.st_uid, made.st_gid, made.st_rdev = f.mode, f.nlink, f.uid, f.gid, f.rdev
-        made.st_size, made.st_blocks, made.st_blksize = f.size, f.blocks, f.blksize
-        made.st_atime_ns = f.atime_s * _NS + f.atime_nsec
-        made.st_mtime_ns = f.mtime_s * _NS + f.mtime_nsec
-        made.st_ctime_ns = f.ctime_s * _NS + f.ctime_nsec
-        made.generation = f.data_version if stat.S_ISDIR(f.mode) else 0  # see kernel/replies.py
-        made.entry_timeout = self._entry_ttl_s
-        made.attr_timeout = 0 if is_set_id(attr) or attr.inode_flags & JUNCTION else self._operations.attr_ttl_s
+        entry = pyfuse3.EntryAttributes()
+        entry.st_ino = self.nodes.nodeid(f.ino)
+        entry.st_mode, entry.st_nlink, entry.st_uid, entry.st_gid, entry.st_rdev = f.mode, f.nlink, f.uid, f.gid, f.rdev
+        entry.st_size, entry.st_blocks, entry.st_blksize = f.size, f.blocks, f.blksize
+        entry.st_atime_ns = f.atime_s * _NS + f.atime_nsec
+        entry.st_mtime_ns = f.mtime_s * _NS + f.mtime_nsec
+        entry.st_ctime_ns = f.ctime_s * _NS + f.ctime_nsec
+        entry.generation = f.data_version if stat.S_ISDIR(f.mode) else 0  # see kernel/replies.py
+        entry.entry_timeout = self._entry_ttl_s
+        entry.attr_timeout = 0 if is_set_id(attr) or attr.inode_flags & JUNCTION else self._operations.attr_ttl_s
         if not self.notifications.may_cache or (self.enable_acl and self.notifications.has_old_acls(attr.ino)):
-            made.entry_timeout = made.attr_timeout = 0
-        return made
+            entry.entry_timeout = entry.attr_timeout = 0
+        return entry
 
     def _entry(self, attr: Attr) -> Any:
         self.nodes.add(attr.ino)
@@ -192,58 +197,58 @@ class Adapter(pyfuse3.Operations):
     # --- names
 
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> Any:
-        attr = await self._ask("lookup", self.nodes.ino(parent_inode), name, _caller(ctx))
+        attr = await self._invoke("lookup", self.nodes.ino(parent_inode), name, _caller(ctx))
         if attr is None:
             raise pyfuse3.FUSEError(errno.ENOENT)
-        await self._dropped(attr.ino)
+        await self._wait_for_page_drop(attr.ino)
         return self._entry(attr)
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
-        gone = self.nodes.forget(inode_list)
-        if gone:
-            self.notifications.forget(gone)
-            self._operations.forget(gone)
+        evicted = self.nodes.forget(inode_list)
+        if evicted:
+            self.notifications.forget(evicted)
+            self._operations.forget(evicted)
 
     async def create(self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any) -> Any:
-        attr, file = await self._ask("create", self.nodes.ino(parent_inode), name, mode, 0, flags, _caller(ctx))
-        await self._dropped(attr.ino)
+        attr, file = await self._invoke("create", self.nodes.ino(parent_inode), name, mode, 0, flags, _caller(ctx))
+        await self._wait_for_page_drop(attr.ino)
         return self._handles.add_file(attr.ino, file, flags), self._entry(attr)
 
     async def mkdir(self, parent_inode: int, name: bytes, mode: int, ctx: Any) -> Any:
-        return self._entry(await self._ask("mkdir", self.nodes.ino(parent_inode), name, mode, 0, _caller(ctx)))
+        return self._entry(await self._invoke("mkdir", self.nodes.ino(parent_inode), name, mode, 0, _caller(ctx)))
 
     async def mknod(self, parent_inode: int, name: bytes, mode: int, rdev: int, ctx: Any) -> Any:
-        return self._entry(await self._ask("mknod", self.nodes.ino(parent_inode), name, mode, 0, rdev, _caller(ctx)))
+        return self._entry(await self._invoke("mknod", self.nodes.ino(parent_inode), name, mode, 0, rdev, _caller(ctx)))
 
     async def symlink(self, parent_inode: int, name: bytes, target: bytes, ctx: Any) -> Any:
-        return self._entry(await self._ask("symlink", self.nodes.ino(parent_inode), name, target, _caller(ctx)))
+        return self._entry(await self._invoke("symlink", self.nodes.ino(parent_inode), name, target, _caller(ctx)))
 
     async def link(self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any) -> Any:
-        attr = await self._ask("link", self.nodes.ino(inode), self.nodes.ino(new_parent_inode), new_name, _caller(ctx))
-        await self._dropped(attr.ino)
+        attr = await self._invoke("link", self.nodes.ino(inode), self.nodes.ino(new_parent_inode), new_name, _caller(ctx))
+        await self._wait_for_page_drop(attr.ino)
         return self._entry(attr)
 
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        await self._ask("unlink", self.nodes.ino(parent_inode), name, _caller(ctx))
+        await self._invoke("unlink", self.nodes.ino(parent_inode), name, _caller(ctx))
 
     async def rmdir(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        await self._ask("rmdir", self.nodes.ino(parent_inode), name, _caller(ctx))
+        await self._invoke("rmdir", self.nodes.ino(parent_inode), name, _caller(ctx))
 
     async def rename(
         self, parent_inode_old: int, name_old: bytes, parent_inode_new: int, name_new: bytes, flags: int, ctx: Any
     ) -> None:
         old, new = self.nodes.ino(parent_inode_old), self.nodes.ino(parent_inode_new)
-        await self._ask("rename", old, name_old, new, name_new, flags, _caller(ctx))
+        await self._invoke("rename", old, name_old, new, name_new, flags, _caller(ctx))
 
     async def readlink(self, inode: int, ctx: Any) -> Any:
-        return await self._ask("readlink", self.nodes.ino(inode))
+        return await self._invoke("readlink", self.nodes.ino(inode))
 
     # --- attributes
 
     async def getattr(self, inode: int, ctx: Any) -> Any:
         self.notifications.old_acls.discard(inode)
-        attr = await self._ask("getattr", self.nodes.ino(inode), None)
-        await self._dropped(attr.ino)
+        attr = await self._invoke("getattr", self.nodes.ino(inode), None)
+        await self._wait_for_page_drop(attr.ino)
         return self._attributes(attr)
 
     async def setattr(self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any) -> Any:
@@ -262,21 +267,21 @@ class Adapter(pyfuse3.Operations):
         if fields.update_size and handle is not None:
             try:
                 await self._truncations.check(ino, handle, caller.pid)
-            except FsError as unasked:
-                raise pyfuse3.FUSEError(unasked.errno) from None
+            except FsError as error:
+                raise pyfuse3.FUSEError(error.errno) from None
         try:
-            made = await self._ask("setattr", ino, changes, handle, caller)
+            new_attr = await self._invoke("setattr", ino, changes, handle, caller)
         except pyfuse3.FUSEError as refusal:
             if refusal.errno != errno.EPERM or not _may_be_touch(changes):
                 raise
-            made = await self._ask("setattr", ino, changes._replace(valid=changes.valid | _BOTH_NOW), handle, caller)
-        if not fields.update_size:  # see fuseclient/kernel/routes.py for the reason
-            await self._dropped(made.ino)
-        return self._attributes(made)
+            new_attr = await self._invoke("setattr", ino, changes._replace(valid=changes.valid | _BOTH_NOW), handle, caller)
+        if not fields.update_size:  # AFTER_PAGES in kernel/routes.py explains why truncations do not wait
+            await self._wait_for_page_drop(new_attr.ino)
+        return self._attributes(new_attr)
 
     async def access(self, inode: int, mode: int, ctx: Any) -> bool:
         try:
-            await self._ask("access", self.nodes.ino(inode), mode, _caller(ctx))
+            await self._invoke("access", self.nodes.ino(inode), mode, _caller(ctx))
         except pyfuse3.FUSEError as refusal:
             if refusal.errno == errno.EACCES:
                 return False
@@ -284,29 +289,29 @@ class Adapter(pyfuse3.Operations):
         return True
 
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> Any:
-        return await self._ask("getxattr", self.nodes.ino(inode), name, _caller(ctx))
+        return await self._invoke("getxattr", self.nodes.ino(inode), name, _caller(ctx))
 
     async def listxattr(self, inode: int, ctx: Any) -> list[bytes]:
-        names: bytes = await self._ask("listxattr", self.nodes.ino(inode), _caller(ctx))
+        names: bytes = await self._invoke("listxattr", self.nodes.ino(inode), _caller(ctx))
         return names.split(b"\0")[:-1]
 
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         ino, caller = self.nodes.ino(inode), _caller(ctx)
-        # The kernel says whether the setgid bit must go (SETXATTR_ACL_KILL_SGID), but libfuse does not pass that on.
-        kill_sgid = name == ACCESS and not keeps_setgid(await self._ask("getattr", ino, None), caller)
-        await self._ask("setxattr", ino, name, value, 0, caller, kill_sgid=kill_sgid)
+        # The kernel says whether the setgid bit must be cleared (SETXATTR_ACL_KILL_SGID), but libfuse does not pass that on.
+        kill_sgid = name == ACCESS and not keeps_setgid(await self._invoke("getattr", ino, None), caller)
+        await self._invoke("setxattr", ino, name, value, 0, caller, kill_sgid=kill_sgid)
 
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
-        await self._ask("removexattr", self.nodes.ino(inode), name, _caller(ctx))
+        await self._invoke("removexattr", self.nodes.ino(inode), name, _caller(ctx))
 
     async def statfs(self, ctx: Any) -> Any:
-        s = await self._ask("statfs", self._operations.root, _caller(ctx))
-        made = pyfuse3.StatvfsData()
-        made.f_bsize = made.f_frsize = s.block_bytes
-        made.f_blocks, made.f_bfree, made.f_bavail = s.blocks, s.blocks_free, s.blocks_free
-        made.f_files, made.f_ffree, made.f_favail = s.files, s.files_free, s.files_free
-        made.f_namemax = s.name_max
-        return made
+        usage = await self._invoke("statfs", self._operations.root, _caller(ctx))
+        statvfs = pyfuse3.StatvfsData()
+        statvfs.f_bsize = statvfs.f_frsize = usage.block_bytes
+        statvfs.f_blocks, statvfs.f_bfree, statvfs.f_bavail = usage.blocks, usage.blocks_free, usage.blocks_free
+        statvfs.f_files, statvfs.f_ffree, statvfs.f_favail = usage.files, usage.files_free, usage.files_free
+        statvfs.f_namemax = usage.name_max
+        return statvfs
 
     # --- files
 
@@ -314,8 +319,8 @@ class Adapter(pyfuse3.Operations):
         ino, caller = self.nodes.ino(inode), _caller(ctx)
         if flags & os.O_TRUNC and not keeps_set_id(caller):  # the kernel sends no setattr for this truncation
             flags |= o.OPEN_KILL_PRIV
-        file = await self._ask("open", ino, flags, caller)
-        await self._dropped(ino)
+        file = await self._invoke("open", ino, flags, caller)
+        await self._wait_for_page_drop(ino)
         return self._handles.add_file(ino, file, flags)
 
     async def read(self, fh: int, off: int, size: int) -> bytes:
@@ -323,9 +328,13 @@ class Adapter(pyfuse3.Operations):
         USER.set(handle.user)
         invalidated, ends = self.notifications.invalidated, self.notifications.ends
         tick = invalidated.tick
-        data = b"".join(await self._ask("read", handle.ino, handle.fh, off, size))
-        ask = partial(ends.may_answer, handle.ino, off, size, len(data), 0, is_overtaken=invalidated.hit(handle.ino, tick))
-        while not handle.is_direct and (verdict := ask()) is not True:
+        data = b"".join(await self._invoke("read", handle.ino, handle.fh, off, size))
+        # If another mount has shortened the file, a short read may have to be delayed or refused. Otherwise the kernel could
+        # ignore the new end, and return zeros beyond it (kernel/file_ends.py).
+        may_answer = partial(
+            ends.may_answer, handle.ino, off, size, len(data), 0, is_overtaken=invalidated.hit(handle.ino, tick)
+        )
+        while not handle.is_direct and (verdict := may_answer()) is not True:
             if verdict is False:
                 raise pyfuse3.FUSEError(errno.EINTR)
             await asyncio.wait((verdict,))
@@ -337,9 +346,10 @@ class Adapter(pyfuse3.Operations):
         USER.set(handle.user)
         size = 0
         try:
-            size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
+            size = await self._invoke("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
         finally:
-            if size < len(buf):  # on any handle: pyfuse3 does not show an O_DIRECT that fcntl(2) has set
+            # Mark the handle even if it was not opened as direct: pyfuse3 does not show an O_DIRECT set by fcntl(2).
+            if size < len(buf):
                 self._truncations.write_failed(handle.ino, handle.fh)
         self._totals.written_bytes += size
         self.notifications.changed_here(handle.ino)
@@ -347,54 +357,57 @@ class Adapter(pyfuse3.Operations):
 
     async def flush(self, fh: int) -> None:
         handle = self._handles[fh]
-        await self._ask("flush", handle.ino, handle.fh, 0)
+        await self._invoke("flush", handle.ino, handle.fh, 0)
 
     async def fsync(self, fh: int, datasync: bool) -> None:
         handle = self._handles[fh]
-        await self._ask("fsync", handle.ino, handle.fh, bool(datasync))
+        await self._invoke("fsync", handle.ino, handle.fh, bool(datasync))
 
     async def release(self, fh: int) -> None:
         handle = self._handles[fh]
         del self._handles[fh]
         self._truncations.forget(handle.ino, handle.fh)
-        await self._ask("release", handle.ino, handle.fh)
+        await self._invoke("release", handle.ino, handle.fh)
 
     # --- directories
 
     async def opendir(self, inode: int, ctx: Any) -> int:
         ino = self.nodes.ino(inode)
-        opened = await self._ask("opendir", ino, _caller(ctx))
+        opened = await self._invoke("opendir", ino, _caller(ctx))
         return self._handles.add(DriverHandle(ino, opened.fh))
 
     async def readdir(self, fh: int, start_id: int, token: Any) -> None:
         handle = self._handles[fh]
-        items = await self._ask("readdir", handle.ino, handle.fh, start_id, plus=True)
+        items = await self._invoke("readdir", handle.ino, handle.fh, start_id, plus=True)
         for item in items:
-            dots = item.name in (b".", b"..")
-            if item.attr is not None and not dots:
+            is_dot_entry = item.name in (b".", b"..")
+            if item.attr is not None and not is_dot_entry:
                 attributes = self._attributes(item.attr)
-            elif dots:
+            elif is_dot_entry:
                 attributes = pyfuse3.EntryAttributes()
                 attributes.st_ino, attributes.st_mode = self.nodes.nodeid(item.ino), stat.S_IFDIR
             else:
-                attributes = self._attributes(await self._ask("getattr", item.ino, None))
+                attributes = self._attributes(await self._invoke("getattr", item.ino, None))
             if not pyfuse3.readdir_reply(token, item.name, attributes, item.cookie):
                 return
-            if not dots:
+            if not is_dot_entry:
                 self.nodes.add(item.ino)
 
     async def releasedir(self, fh: int) -> None:
         handle = self._handles[fh]
         del self._handles[fh]
-        await self._ask("releasedir", handle.ino, handle.fh)
+        await self._invoke("releasedir", handle.ino, handle.fh)
 
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
         handle = self._handles[fh]
-        await self._ask("fsyncdir", handle.ino, handle.fh)
+        await self._invoke("fsyncdir", handle.ino, handle.fh)
 
 
 def _may_be_touch(changes: AttrChanges) -> bool:
-    """Whether a change may mean "set both times to now", which needs no owner. pyfuse3 passes that on as explicit times."""
+    """Return whether a setattr may mean "set both times to now", for which the caller need not own the file.
+
+    pyfuse3 passes such a request on with explicit times, which only the owner may set.
+    """
     is_recent = 0 <= time.time_ns() - changes.mtime_ns < _TOUCH_AGE_MAX_NS
     return changes.valid == o.FATTR_ATIME | o.FATTR_MTIME and changes.atime_ns == changes.mtime_ns and is_recent
 
@@ -403,7 +416,7 @@ def _caller(ctx: Any) -> Caller:
     return Caller(ctx.uid, ctx.gid, ctx.pid)
 
 
-def _call(lane: MeterLane, began_s: float, arguments: Sequence[Any]) -> Call:
+def _describe_call(lane: MeterLane, began_s: float, arguments: Sequence[Any]) -> Call:
     """Describe a call of Operations for the statistics."""
     ino, *rest = arguments[1:] if lane.name == "link" else arguments
     request = SimpleNamespace(name=rest[0] if rest and isinstance(rest[0], bytes) else b"")
@@ -445,16 +458,16 @@ class Pyfuse3Driver:
         *,
         acl: bool = False,
     ) -> None:
-        """Mount the file system. `acl`: the kernel enforces POSIX ACLs. Raises MountError (fuseclient/kernel/mount.py)."""
-        chosen = options or MountOptions()
-        self.path = check_mountpoint(mountpoint, chosen)
+        """Mount the file system. With `acl`, the kernel enforces POSIX ACLs. Raises MountError (kernel/mount.py)."""
+        mount_options = options or MountOptions()
+        self.path = check_mountpoint(mountpoint, mount_options)
         self.ready = asyncio.Event()
         self._has_ended = False
         self._operations = operations
         self._adapter = Adapter(operations, self.ready, meter, acl=acl)
         pyfuse3.asyncio.enable()
         try:
-            pyfuse3.init(self._adapter, self.path, _words(chosen))
+            pyfuse3.init(self._adapter, self.path, _libfuse_options(mount_options))
         except RuntimeError as failure:
             raise MountError(f"cannot mount on {self.path} through libfuse: {failure}; see stderr for details") from None
         operations.attach_kernel(self._adapter.notifications)
@@ -467,9 +480,9 @@ class Pyfuse3Driver:
             self._has_ended = True
             await asyncio.to_thread(self._adapter.notifications.close)
             await asyncio.to_thread(pyfuse3.close, unmount=True)
-            gone = self._adapter.nodes.clear()
-            if gone:
-                self._operations.forget(gone)
+            inodes = self._adapter.nodes.clear()
+            if inodes:
+                self._operations.forget(inodes)
 
     async def stop(self) -> None:
         """End `serve`, which then unmounts."""
@@ -480,9 +493,9 @@ class Pyfuse3Driver:
         return {**self._adapter.requests, "nodes": len(self._adapter.nodes)}
 
 
-def _words(options: MountOptions) -> set[str]:
+def _libfuse_options(options: MountOptions) -> set[str]:
     # No max_read: libfuse requires the same value in its init callback, and pyfuse3 cannot set it there.
-    words = {options.fsname_option, f"subtype={options.subtype}", *options.selinux}
+    base_options = {options.fsname_option, f"subtype={options.subtype}", *options.selinux}
     switches = (
         (options.default_permissions, "default_permissions"),
         (options.allow_other, "allow_other"),
@@ -495,4 +508,4 @@ def _words(options: MountOptions) -> set[str]:
         (not options.nosuid, "suid"),
         (not options.nodev, "dev"),
     )
-    return words | {word for wanted, word in switches if wanted}
+    return base_options | {option for is_set, option in switches if is_set}

@@ -1,4 +1,4 @@
-"""What signals mean to a mount (docs/reference/commands.md).
+"""Signal handling of a mount (docs/reference/commands.md).
 
 A terminal or a job's scheduler signals every process that it has started, a mount included. A signal that killed the mount
 would lose the files that programs have closed and that are not stored yet.
@@ -17,9 +17,10 @@ from typing import Final
 
 from keelfs.fuseclient.job import BatchJob, JobProcess, lineage, own_job, running
 
-#: Between the processes of one mount. Linux does not use it, and schedulers have no name for it.
+#: Sent between the processes of one mount. Linux does not use this signal, and schedulers have no name for it.
 OWN_SIGNAL: Final = signal.SIGSTKFLT
-#: A user can choose any signal as the warning of a time limit. And a suspended mount would block all its programs.
+#: Signals that a mount ignores. Users can have a scheduler send any signal to warn of a job's time limit. The stop signals are
+#: included because a suspended mount would block all its programs.
 _IGNORED: Final = (
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGIO),
     *(signal.SIGPWR, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, *range(signal.SIGRTMIN, signal.SIGRTMAX + 1)),
@@ -45,15 +46,15 @@ def prepare() -> None:
 
 
 def _delay(job: BatchJob, numbers: tuple[signal.Signals, ...]) -> None:
-    """Deliver each signal when the programs that it waits for have ended. A later signal replaces an earlier one."""
-    later = None
+    """Hold back each signal until the programs that `_wait_predicate` selects have exited. A later signal replaces it."""
+    next_signal = None
     while True:
-        received, later = later or signal.sigwaitinfo(numbers), None
-        is_awaited = _awaited(job, received)
-        while later is None and (pid := next(filter(is_awaited, _all_pids()), 0)):
-            while later is None and is_awaited(pid):
-                later = signal.sigtimedwait(numbers, _POLL_S)
-        if later is None:
+        received, next_signal = next_signal or signal.sigwaitinfo(numbers), None
+        is_awaited = _wait_predicate(job, received)
+        while next_signal is None and (pid := next(filter(is_awaited, _all_pids()), 0)):
+            while next_signal is None and is_awaited(pid):
+                next_signal = signal.sigtimedwait(numbers, _POLL_S)
+        if next_signal is None:
             signal.raise_signal(received.si_signo)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)  # the kernel delivers it here
             signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
@@ -63,15 +64,17 @@ def _all_pids() -> list[int]:
     return [int(name) for name in os.listdir("/proc") if name.isdigit()]
 
 
-def _awaited(job: BatchJob, received: signal.struct_siginfo) -> Callable[[int], bool]:
-    """A function that tells whether a process must end before this signal is delivered.
+def _wait_predicate(job: BatchJob, received: signal.struct_siginfo) -> Callable[[int], bool]:
+    """Return a function that decides, by process ID, whether a process must exit before this signal is delivered.
 
-    A scheduler's signal waits for the whole job. One from the job itself or its terminal may be meant for the mount alone, as
-    in `kill $mount; wait`. It waits only for programs that handle this signal, and not for the shells that it came from.
-    An ancestor may wait for the mount, and srun(1) or other tasks for that ancestor. So while it lives, its signal waits only
-    for its own descendants."""
+    - A signal from the scheduler waits for the whole job.
+    - A signal from the job itself or its terminal may be meant for the mount alone, as in `kill $mount; wait`. It waits only
+      for programs that handle this signal, and not for the shells that it came from.
+    - A signal from a living ancestor of the mount waits only for that ancestor's descendants. The ancestor may be waiting for
+      the mount, and srun(1) or other tasks for the ancestor, so waiting for them could deadlock.
+    """
     sender = running(received.si_pid)
-    if sender is not None and _is_of_mount(sender):  # the holder, which has waited
+    if sender is not None and _is_mount_process(sender):  # the holder forwards a signal that it has already delayed
         return lambda _: False
     # An invisible sender is a terminal (si_code > 0), a process that has ended, or a scheduler that hidepid hides.
     is_from_scheduler = received.si_code <= 0 and _exists(received.si_pid) if sender is None else not job.has(sender)
@@ -83,15 +86,15 @@ def _awaited(job: BatchJob, received: signal.struct_siginfo) -> Callable[[int], 
 
     def is_awaited(pid: int) -> bool:
         process = running(pid)
-        if process is None or _is_of_mount(process) or not job.has(process):
+        if process is None or _is_mount_process(process) or not job.has(process):
             return False
-        handles = bool(process.caught >> received.si_signo - 1 & 1)
-        return is_from_scheduler or (handles and pid not in shells and not is_unrelated(pid))
+        has_handler = bool(process.caught >> received.si_signo - 1 & 1)
+        return is_from_scheduler or (has_handler and pid not in shells and not is_unrelated(pid))
 
     return is_awaited
 
 
-def _is_of_mount(process: JobProcess) -> bool:
+def _is_mount_process(process: JobProcess) -> bool:
     """Whether this is a mount, or a process that a mount has started. Two mounts of a job must not wait for each other.
 
     They are recognized by the signals that `prepare` ignores, which children inherit."""

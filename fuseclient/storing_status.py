@@ -1,12 +1,14 @@
 """Reports over a Unix socket whether all written data has been stored. `keelfs umount` waits for that.
 
-It cannot wait for the mount's process to exit, which does not happen while another mount namespace has a copy of the mount. A
-connection flushes all data that is dirty at that moment, and receives a line of JSON every second until that is done:
+The command cannot wait for the mount's process to exit, because the process keeps running while another mount namespace has a
+copy of the mount. Each connection to the socket flushes all data that is dirty at that moment, and receives a line of JSON
+every second until the flush is done:
 
     {"files": 2, "bytes": 1048576, "connected": true, "done": false, "failed": 0, "lost": false}
 
-`files` and `bytes` are still dirty, and `connected` tells whether the metadata service answers. The last line has `done` and
-the number of files that `failed`; other files that it counts were written later. `lost`: changes were set aside or lost.
+`files` and `bytes` count what is still dirty, and `connected` is whether the metadata service is reachable. In the last line,
+`done` is true and `failed` is the number of files that could not be stored. Any other dirty files were written after the flush
+began. `lost` is true if changes were set aside or lost.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ def listing_of(socket: Path) -> Path:
 
 
 class StoringStatus:
-    """Reports what is not stored yet in the mounted volume, and in the `attached` ones once it can cross junctions."""
+    """Reports the unstored data of the mounted volume and, once `attached` is set, of the volumes at its junctions."""
 
     def __init__(self, top: VolumeClient) -> None:
         self.attached: AttachedVolumes | None = None
@@ -53,9 +55,9 @@ class StoringStatus:
         while not done:
             done = bool((await asyncio.wait({storing}, timeout=INTERVAL_S))[0])
             clients = [self._top] if self.attached is None else [*self.attached.clients(), *self.attached.ending]
-            files, size = map(sum, zip(*(one.files.cache.data.unsaved() for one in clients), strict=True))
+            files, size = map(sum, zip(*(client.files.cache.data.unsaved() for client in clients), strict=True))
             failed, lost = storing.result() if done else (0, False)
-            connected = all(one.meta.connected for one in clients)
+            connected = all(client.meta.connected for client in clients)
             line = {"files": files, "bytes": size, "connected": connected, "done": done, "failed": failed, "lost": lost}
             writer.write(json.dumps(line).encode() + b"\n")
             await writer.drain()

@@ -1,10 +1,12 @@
-"""Waits until the kernel has no old page of a file, even if a request of this mount blocks the notification.
+"""Waits until the kernel has no stale page of a file, even if a request of this mount blocks the notification.
 
-The kernel drops pages in order, and stops at each one that a request holds:
-- A READ may wait for the object store. Its pages hold no data yet. So the ranges around them are dropped separately, and the
-  driver repeats the read before it answers, from the new contents.
-- A truncation keeps the kernel from writing the dirty pages of a mapping, and may itself wait for the mount that waits for this
-  one. Then the wait ends early. Programs here may read old pages until their own truncation has returned.
+The kernel drops pages in order, and blocks at each page that a request has locked. There are two such requests:
+
+- A READ may be waiting for the object store. Its pages hold no data yet. So the ranges around them are dropped separately, and
+  the driver repeats the read on the new contents before it answers.
+- A truncation keeps the kernel from writing the dirty pages of a mapping. It may itself be waiting for the mount that needs
+  this mount's acknowledgement, which would be a deadlock. So the wait ends early, and programs on this mount may read stale
+  pages until their own truncation has returned.
 """
 
 from __future__ import annotations
@@ -20,35 +22,50 @@ BLOCKED_S: Final = 0.25
 
 
 class Blockers(NamedTuple):
-    """The unanswered requests for one file. `reads`: offset and size in bytes of those that the driver will repeat."""
+    """The unanswered requests that may block a drop of one file's pages.
+
+    `reads` has the offset and size, in bytes, of each READ that the driver will repeat.
+    """
 
     reads: Sequence[tuple[int, int]] = ()
     truncating: bool = False
 
 
 def around(reads: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """The ranges of pages that these reads do not touch, as offset and length in bytes. The last has length 0: to the end."""
-    ranges, at = [], 0
+    """Return the page-aligned ranges that these reads do not touch, as (offset, length) in bytes.
+
+    The last range has length 0, which means up to the end of the file.
+    """
+    ranges, position = [], 0
     for offset, size in sorted(reads):
         start = offset - offset % PAGE_BYTES
-        if start > at:
-            ranges.append((at, start - at))
-        at = max(at, -(-(offset + size) // PAGE_BYTES) * PAGE_BYTES)
-    return [*ranges, (at, 0)]
+        if start > position:
+            ranges.append((position, start - position))
+        position = max(position, -(-(offset + size) // PAGE_BYTES) * PAGE_BYTES)
+    return [*ranges, (position, 0)]
 
 
 async def without_old_pages(
-    whole: asyncio.Future[None], blockers: Callable[[], Blockers], drop: Callable[[int, int], asyncio.Future[None] | None]
+    full_drop: asyncio.Future[None], blockers: Callable[[], Blockers], drop: Callable[[int, int], asyncio.Future[None] | None]
 ) -> None:
-    """Wait until no old page is visible. `whole` is the drop of all pages. `drop` starts on a range; None if it is done."""
-    await asyncio.wait([whole], timeout=BLOCKED_S)
-    while not whole.done():
+    """Wait until no stale page of a file is visible.
+
+    `full_drop` completes when all its pages are dropped. `drop(offset, length)` starts to drop a range, and returns a future,
+    or None if there is nothing to wait for.
+    """
+    await asyncio.wait([full_drop], timeout=BLOCKED_S)
+    while not full_drop.done():
         reads, truncating = blockers()
         if reads:
-            parts = [part for offset, length in around(reads) if (part := drop(offset, length)) is not None]
-            if not parts or not (await asyncio.wait(parts, timeout=BLOCKED_S))[1]:
+            range_drops = [future for offset, length in around(reads) if (future := drop(offset, length)) is not None]
+            if not range_drops:
+                return
+            _, blocked = await asyncio.wait(range_drops, timeout=BLOCKED_S)
+            if not blocked:
                 return
         else:
-            await asyncio.wait([whole], timeout=BLOCKED_S)
+            await asyncio.wait([full_drop], timeout=BLOCKED_S)
+        # Give up if a truncation was pending both before and after the wait. It may be waiting, through another mount, for this
+        # function to return.
         if truncating and blockers().truncating:
             return

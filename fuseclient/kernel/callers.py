@@ -22,14 +22,15 @@ from pathlib import Path
 from typing import Final
 
 F_OFD_SETLKW: Final = 38
-#: The numbers of ftruncate; and of write, writev, pwrite64, pwritev, pwritev2 and io_submit. io_uring can do both.
+#: The system call numbers of ftruncate, and of write, writev, pwrite64, pwritev, pwritev2 and io_submit. io_uring is not
+#: listed, because it can both truncate and write.
 _FTRUNCATE, _WRITES = {
     "x86_64": ("77", ("1", "20", "18", "296", "328", "209")),
     "aarch64": ("46", ("64", "66", "68", "70", "287", "2")),
 }.get(os.uname().machine, (None, ()))
-_LOOKS: Final = 10  # checks of a thread that has made its request but does not sleep yet
-_LOOK_AGAIN_S: Final = 0.001
-_ASLEEP_S: Final = 1.0
+_POLLS_MAX: Final = 10  # checks of a thread that has made its request but does not sleep yet
+_POLL_S: Final = 0.001
+_SLEEP_TIMEOUT_S: Final = 1.0
 _YIELD_S: Final = 0.0001
 _WAKE_CPU_NS: Final = 500_000  # far more than the kernel needs to process an answer
 _KILL_BIT: Final = 1 << (signal.SIGKILL - 1)
@@ -46,7 +47,10 @@ def parse_dying(status: str) -> bool:
 
 
 def is_dying(pid: int) -> bool:
-    """Whether a thread is being killed. `pid`: its number in our namespace, or 0 if we cannot see it; it then keeps waiting."""
+    """Return whether a thread is being killed.
+
+    `pid` is its ID in our PID namespace, or 0 if it is not visible there. Such a thread never counts as dying.
+    """
     try:
         return parse_dying(Path(f"/proc/{pid}/status").read_text(errors="replace"))
     except OSError:
@@ -54,7 +58,7 @@ def is_dying(pid: int) -> bool:
 
 
 def state_in(status: Path) -> str:
-    """A thread's state, from its status file: R if it is runnable, D in an uninterruptible wait. Empty if we cannot see it."""
+    """Read a thread's state from its status file: R (runnable), D (uninterruptible wait) and so on. Empty on failure."""
     try:
         return status.read_text(errors="replace").partition("\nState:\t")[2][:1]
     except OSError:
@@ -62,7 +66,7 @@ def state_in(status: Path) -> str:
 
 
 def is_busy(pid: int) -> bool:
-    """Whether a thread may still have to process an answer that has woken it. `pid` is 0 if we cannot see it."""
+    """Whether a thread may still have to process the answer that woke it. True for an invisible thread (`pid` 0)."""
     return not pid or state_in(Path(f"/proc/{pid}/status")) == "R"
 
 
@@ -93,18 +97,21 @@ def parse_killed(stat: str) -> bool:
 
 
 def is_exiting(pid: int) -> bool:
-    """Whether a thread closes its files because it exits. False if we cannot see it."""
-    return _exit_shows(pid, parse_exiting)
+    """Whether a thread is exiting, and therefore closing its files. False if we cannot see it."""
+    return _parse_stat_if_exiting(pid, parse_exiting)
 
 
 def was_killed(pid: int) -> bool:
-    """Whether a signal is the cause of that. False if we cannot see the thread, or may not trace it."""
-    return _exit_shows(pid, parse_killed)
+    """Whether a thread is exiting because of a signal. False if we cannot see the thread, or may not trace it."""
+    return _parse_stat_if_exiting(pid, parse_killed)
 
 
-def _exit_shows(pid: int, parse: Callable[[str], bool]) -> bool:
-    """Apply `parse` to /proc/PID/stat, but only for a thread without memory, which an exiting thread releases first. In many
-    kernels, execve(2) closes files while it holds a lock that readers of that file wait for: a deadlock."""
+def _parse_stat_if_exiting(pid: int, parse: Callable[[str], bool]) -> bool:
+    """Apply `parse` to /proc/PID/stat if the thread has released its memory, and otherwise return False.
+
+    An exiting thread releases its memory before it closes its files. Reading the file of any other thread could deadlock: in
+    many kernels, execve(2) closes files while it holds a lock that readers of /proc/PID/stat wait for.
+    """
     try:
         if b"\nVmSize:" in Path(f"/proc/{pid}/status").read_bytes():
             return False
@@ -143,36 +150,42 @@ async def wants_truncation(pid: int) -> bool | None:
 
 async def _sleeping_syscall(pid: int) -> str:
     """Read /proc/PID/syscall once the thread sleeps. Empty if that fails."""
-    for _ in range(_LOOKS):
+    for _ in range(_POLLS_MAX):
         try:
-            found = _syscall_of(pid)
+            syscall = _syscall_of(pid)
         except OSError:
             break
-        if not found.startswith("running"):
-            return found
-        await asyncio.sleep(_LOOK_AGAIN_S)
+        if not syscall.startswith("running"):
+            return syscall
+        await asyncio.sleep(_POLL_S)
     return ""
 
 
 def parse_walking(stack: str) -> bool | None:
-    """Whether /proc/PID/stack shows a thread that is resolving a path, and so holds no directory's lock. None: the stack is not
-    that of a waiting request, or another part of the kernel looks a name up, with or without the lock."""
+    """Return whether /proc/PID/stack shows a thread that is resolving a path, and so holds no directory lock.
+
+    Returns None if that is unclear: either the stack is not that of a waiting FUSE request, or another part of the kernel is
+    looking up a name, which it may do with or without the lock.
+    """
     functions = re.findall(r"\] (\w+)", stack)
     if "link_path_walk" in functions:
         return True
-    is_whole = any("syscall" in name or "ret_from_fork" in name for name in functions)
+    is_complete = any("syscall" in name or "ret_from_fork" in name for name in functions)
     is_request = any(name.startswith("fuse_") for name in functions)
-    return False if is_whole and is_request and not any(name.startswith("lookup_one") for name in functions) else None
+    return False if is_complete and is_request and not any(name.startswith("lookup_one") for name in functions) else None
 
 
 async def walks_path(pid: int) -> bool | None:
-    """Apply `parse_walking` to a thread that has made a request. Reading its stack needs CAP_SYS_ADMIN; None without that."""
-    until_s = time.monotonic() + _ASLEEP_S
+    """Return whether the thread that made a request is resolving a path (see `parse_walking`).
+
+    Returns None if that is unknown. Reading the thread's stack needs CAP_SYS_ADMIN.
+    """
+    until_s = time.monotonic() + _SLEEP_TIMEOUT_S
     while pid and is_busy(pid):  # the stack of a running thread is not reliable
         if time.monotonic() > until_s:
             return None
-        await asyncio.sleep(_LOOK_AGAIN_S)
-    try:  # in a thread: the read waits for an execve(2) of the caller's process, which may wait for this mount
+        await asyncio.sleep(_POLL_S)
+    try:  # Read in a thread. The read waits for any execve(2) of the caller's process, which may wait for this mount.
         return parse_walking(await asyncio.to_thread(Path(f"/proc/{pid}/stack").read_text))
     except OSError:
         return None

@@ -139,8 +139,11 @@ class Read(NamedTuple):
 
     @property
     def is_direct(self) -> bool:
-        """Whether the data goes to a program, and not to the page cache. Only then does the kernel name a lock owner.
-        O_DIRECT does not tell: such a handle can be mapped, and the mount can make others direct."""
+        """Whether the data bypasses the page cache. Only then does the kernel send a lock owner.
+
+        The O_DIRECT flag is not reliable for this: such a handle can still be mapped, and the mount can turn on direct I/O for
+        handles without the flag.
+        """
         return bool(self.read_flags & p.READ_LOCKOWNER)
 
 
@@ -223,7 +226,7 @@ class Fallocate(NamedTuple):
 
 
 class CopyFileRange(NamedTuple):
-    """COPY_FILE_RANGE and its successor, which differ in the reply."""
+    """COPY_FILE_RANGE and COPY_FILE_RANGE_64, which differ in the reply."""
 
     fh: int
     offset: int
@@ -262,7 +265,7 @@ _make: Final = tuple.__new__  # a NamedTuple's constructors are Python functions
 
 
 def body_end(length: int, extension_units: int) -> int:
-    """The end of the body, where the extensions begin. None of these is negotiated."""
+    """Return the offset at which the body ends and the extensions begin. The driver negotiates no extensions."""
     end = length - extension_units * p.EXTENSION_UNIT_BYTES
     if end < _START:
         raise ProtocolError("the extensions are longer than the request")
@@ -277,36 +280,36 @@ def _strings(frame: Frame, start: int, end: int, count: int) -> list[bytes]:
     return parts[:count]
 
 
-def _short(kind: str, end: int, least: int) -> ProtocolError:
-    return ProtocolError(f"{kind} of {end} bytes, at least {least} are needed")
+def _too_short(kind: str, end: int, min_bytes: int) -> ProtocolError:
+    return ProtocolError(f"{kind} of {end} bytes, at least {min_bytes} are needed")
 
 
 def _fixed(request: Any, layout: struct.Struct) -> Decoder:
-    """A decoder for a request that is only a layout."""
-    least = _START + layout.size
+    """Return a decoder for a request whose body is a single fixed-size struct."""
+    min_bytes = _START + layout.size
     unpack = layout.unpack_from
     assert len(request._fields) == len(unpack(bytes(layout.size)))
 
     def decode(frame: Frame, end: int) -> Any:
-        if end < least:
-            raise _short(request.__name__, end, least)
+        if end < min_bytes:
+            raise _too_short(request.__name__, end, min_bytes)
         return _make(request, unpack(frame, _START))
 
     return decode
 
 
 def _fixed_and_name(request: Any, layout: struct.Struct) -> Decoder:
-    """A decoder for a layout followed by one name."""
+    """Return a decoder for a request whose body is a fixed-size struct followed by one name."""
     start = _START + layout.size
     unpack = layout.unpack_from
     assert len(request._fields) == len(unpack(bytes(layout.size))) + 1
 
     def decode(frame: Frame, end: int) -> Any:
         if end <= start:
-            raise _short(request.__name__, end, start + 1)
+            raise _too_short(request.__name__, end, start + 1)
         name = frame[start:end].tobytes()
         if name.find(0) != end - start - 1:
-            raise ProtocolError(f"{request.__name__}: the name does not end with the only NUL")
+            raise ProtocolError(f"{request.__name__}: the name must have exactly one NUL, at its end")
         return request(*unpack(frame, _START), name[:-1])
 
     return decode
@@ -315,7 +318,7 @@ def _fixed_and_name(request: Any, layout: struct.Struct) -> Decoder:
 def _named(frame: Frame, end: int) -> Named:
     name = frame[_START:end].tobytes()
     if name.find(0) != end - _START - 1 or not name:
-        raise ProtocolError("the name does not end with the only NUL")
+        raise ProtocolError("the name must have exactly one NUL, at its end")
     return _make(Named, (name[:-1],))
 
 
@@ -324,12 +327,12 @@ def _empty(frame: Frame, end: int) -> Empty:
 
 
 def _init(frame: Frame, end: int) -> Init:
-    least = _START + p.INIT_IN.size
-    if end < least:
-        raise _short("Init", end, least)
+    min_bytes = _START + p.INIT_IN.size
+    if end < min_bytes:
+        raise _too_short("Init", end, min_bytes)
     major, minor, max_readahead, flags = p.INIT_IN.unpack_from(frame, _START)
-    if flags & InitFlag.INIT_EXT and end >= least + p.INIT_IN_EXT.size:
-        flags |= p.INIT_IN_EXT.unpack_from(frame, least)[0] << 32
+    if flags & InitFlag.INIT_EXT and end >= min_bytes + p.INIT_IN_EXT.size:
+        flags |= p.INIT_IN_EXT.unpack_from(frame, min_bytes)[0] << 32
     return Init(major, minor, max_readahead, flags)
 
 
@@ -343,7 +346,7 @@ def _rename(layout: struct.Struct) -> Decoder:
 
     def decode(frame: Frame, end: int) -> Rename:
         if end < start:
-            raise _short("Rename", end, start)
+            raise _too_short("Rename", end, start)
         newdir, flags = (*layout.unpack_from(frame, _START), 0)[:2]
         name, newname = _strings(frame, start, end, 2)
         return Rename(newdir, flags, name, newname)
@@ -354,7 +357,7 @@ def _rename(layout: struct.Struct) -> Decoder:
 def _write(frame: Frame, end: int) -> Write:
     start = _START + p.WRITE_IN.size
     if end < start:
-        raise _short("Write", end, start)
+        raise _too_short("Write", end, start)
     fh, offset, size, write_flags, lock_owner, flags = p.WRITE_IN.unpack_from(frame, _START)
     if size != end - start:
         raise ProtocolError(f"a write of {size} bytes carries {end - start}")
@@ -366,7 +369,7 @@ def _setxattr(layout: struct.Struct) -> Decoder:
 
     def decode(frame: Frame, end: int) -> SetXattr:
         if end < start:
-            raise _short("SetXattr", end, start)
+            raise _too_short("SetXattr", end, start)
         size, flags, setxattr_flags = (*layout.unpack_from(frame, _START), 0)[:3]
         name, nul, value = bytes(frame[start:end]).partition(b"\0")
         if not nul or len(value) != size:
@@ -379,7 +382,7 @@ def _setxattr(layout: struct.Struct) -> Decoder:
 def _ioctl(frame: Frame, end: int) -> Ioctl:
     start = _START + p.IOCTL_IN.size
     if end < start:
-        raise _short("Ioctl", end, start)
+        raise _too_short("Ioctl", end, start)
     fields = p.IOCTL_IN.unpack_from(frame, _START)
     request = _make(Ioctl, (*fields, frame[start:end].tobytes()))
     if request.in_size != len(request.data):
@@ -446,7 +449,7 @@ def batch_forget(frame: Frame, end: int) -> list[tuple[int, int]]:
     """The (nodeid, nlookup) pairs of a BATCH_FORGET. Dropping the kernel's caches sends hundreds of thousands of them."""
     start = _START + p.BATCH_FORGET_IN.size
     if end < start:
-        raise _short("BatchForget", end, start)
+        raise _too_short("BatchForget", end, start)
     (count,) = p.BATCH_FORGET_IN.unpack_from(frame, _START)
     stop = start + count * p.FORGET_ONE.size
     if stop > end:

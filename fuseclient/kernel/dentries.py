@@ -1,4 +1,4 @@
-"""Tracks the names that the kernel holds, and for how long it uses each one without a lookup.
+"""Tracks the names (dentries) that the kernel has cached, and for how long it may use each one without a lookup.
 
 The kernel detaches the mounts on and below every name that it drops. It drops all names when it is told to start a new epoch,
 and one name when its lookup fails. So the driver never sends FUSE_NOTIFY_INC_EPOCH. It expires the names in this table one by
@@ -8,7 +8,7 @@ To expire a name, the kernel needs the lock of its directory. A change in that d
 other mounts, so a notification can be blocked for long (gates.py). Three rules make that rare:
 - The kernel does not cache that a name is missing.
 - A name that the kernel would look up anyway needs no notification.
-- The names of a *contended* directory, which another mount has just changed, get no lifetime.
+- The names in a *contended* directory, which another mount has just changed, get a cache lifetime of zero.
 
 The kernel has one name for a directory, and keeps it after it has expired. When a lookup finds the directory in another parent,
 the kernel moves that name. It cannot do so while any rename(2) between two directories is under way, and the call fails with
@@ -31,13 +31,13 @@ from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.replies import identity_of
 from keelfs.protos.lease_times import CACHED_S
 
-#: For so long after another mount's change, a directory counts as contended.
+#: How long a directory counts as contended after another mount has changed it.
 CONTENDED_S: Final = 10.0
-#: The only error of a LOOKUP after which every kernel keeps the name. It also keeps the names of a failed removal or rename,
-#: which it drops after EINTR or ENOENT.
+#: The errno with which to fail a request without making the kernel drop the name. For LOOKUP, it is the only errno that works
+#: on every kernel. It also works for removals and renames, whose names the kernel drops after EINTR or ENOENT.
 KEEPS_NAME: Final = errno.ENOMEM
-#: The kernel starts a lifetime when the caller wakes up, which is later than the reply.
-_WAKING_S: Final = CACHED_S
+#: A margin for each cache lifetime. The kernel starts the lifetime when the caller wakes up, which is after the reply.
+_WAKEUP_MARGIN_S: Final = CACHED_S
 _CONTENDED_MAX: Final = 20_000
 _SWEEP_MIN: Final = 10_000
 
@@ -51,19 +51,22 @@ _MISSING: Final[Dentry] = (0, 0.0, 0)
 _log = get_logger(__name__)
 
 
-def warn_of_limited_lifetime(why: str) -> None:
-    _log.warning(f"{why}, the kernel caches names for at most {CACHED_S:g} s; a longer --entry-cache has no effect")
+def warn_of_limited_lifetime(circumstance: str) -> None:
+    _log.warning(f"{circumstance}, the kernel caches names for at most {CACHED_S:g} s; a longer --entry-cache has no effect")
 
 
 class Dentries:
-    """The table, by inode numbers. It may list names that the kernel has evicted; `forgot` removes those in batches."""
+    """The kernel's cached names, by the inode number of their directory.
+
+    The table may still list names that the kernel has evicted. `forgot` removes them in batches.
+    """
 
     def __init__(self, nodes: NodeTable, clock: Callable[[], float] = monotonic) -> None:
         self._nodes = nodes
         self._clock = clock
         self._names: dict[int, dict[bytes, Dentry]] = {}  # by directory
         self._until_s: dict[int, float] = {}  # by directory: when its last name expires
-        self._contended: Recent[int, float] = Recent(_CONTENDED_MAX)  # until when
+        self._contended: Recent[int, float] = Recent(_CONTENDED_MAX)  # by directory: when it stops being contended
         self._places: dict[int, Place] = {}  # the last name of each directory
         self._forgotten = 0
 
@@ -81,7 +84,7 @@ class Dentries:
             names = self._names[parent] = {}
         until_s = 0.0
         if ttl_s:
-            until_s = self._until_s[parent] = self._clock() + ttl_s + _WAKING_S
+            until_s = self._until_s[parent] = self._clock() + ttl_s + _WAKEUP_MARGIN_S
         for name, attr in entries:
             ino, identity = attr.ino, identity_of(attr)
             names[name] = (ino, until_s, identity)
@@ -92,7 +95,7 @@ class Dentries:
         return [ino for ino, _, _ in self._names.get(directory, {}).values()]
 
     def place_elsewhere(self, ino: int, parent: int) -> Place | None:
-        """The name that the kernel has for a directory, unless it is in this parent."""
+        """Return the kernel's (parent, name) for directory `ino`, or None if it has none outside `parent`."""
         place = self._places.get(ino)
         return None if place is None or place[0] == parent or ino not in self._nodes else place
 
@@ -101,7 +104,10 @@ class Dentries:
         self._places[ino] = place
 
     def remove_former(self, ino: int, place: Place) -> bool:
-        """Remove a directory's former name. False: it has that name again, or another inode has it."""
+        """Remove the former name of a moved directory.
+
+        Returns False, and removes nothing, if the directory has that name again or another inode has taken it.
+        """
         if self._places.get(ino) == place or (self.get(*place) or (ino,))[0] != ino:
             return False
         self.remove(*place)
@@ -112,17 +118,24 @@ class Dentries:
         return (self.get(parent, name) or _MISSING)[1] > self._clock()
 
     def remove(self, parent: int, name: bytes) -> bool:
-        """Remove a name that has changed, so that a failed lookup no longer keeps it. Returns whether it was cached."""
+        """Remove a name that has changed, and return whether the kernel may still use it without a lookup.
+
+        If the name stayed in the table, a failed lookup would be answered with its old inode (routes.py).
+        """
         names = self._names.get(parent)
         return names is not None and names.pop(name, _MISSING)[1] > self._clock()
 
     def has_directory(self, places: Iterable[Place]) -> bool:
-        """Whether one of these names is a directory's."""
+        """Whether any of these names refers to a directory."""
         return any((self.get(*place) or _MISSING)[2] & 0xF == _DIRECTORY for place in places)
 
     def before_rename(self, *places: Place) -> None:
-        """Give both names the longer lifetime. The kernel moves the lifetime with the file, and another mount may change the
-        new name before the reply. The new name of a directory enters the table in any case, so that a late drop spares it."""
+        """Prepare for a rename by giving both its names the longer of their lifetimes.
+
+        The kernel moves the lifetime along with the file, and another mount may change the new name before the reply. Without
+        an entry here, that change would cause no notification. If a directory is involved, the names are entered even without a
+        lifetime, so that a drop that is still queued skips them, and does not detach the mounts below.
+        """
         until_s = max((self.get(*place) or _MISSING)[1] for place in places)
         if until_s <= self._clock() and not self.has_directory(places):
             return
@@ -145,7 +158,7 @@ class Dentries:
                     self._places[dentry[0]] = (parent, name)
 
     def is_directory(self, ino: int) -> bool:
-        """Whether the kernel has got this inode as a directory."""
+        """Whether the kernel knows this inode as a directory."""
         return ino in self._places or ino in self._names or ino == self._nodes.root
 
     def contend(self, directory: int) -> None:
@@ -171,9 +184,10 @@ class Dentries:
         return self._until_s.get(directory, 0.0) > self._clock()
 
     def cached_names(self, directory: int) -> Iterator[bytes] | None:
-        """The names of a directory that have not expired, as an iterator that another thread may use. None: it has none."""
+        """Return a directory's unexpired names as an iterator that another thread may consume, or None if it has none."""
         if not self.has_cached(directory):
             return None
+        # Iterate over a copy, because the event loop keeps changing the table while the notifier's thread reads the names.
         copy = self._names.get(directory, {}).copy()
         return (name for name, (_, until_s, _) in copy.items() if until_s > self._clock())
 
@@ -182,9 +196,12 @@ class Dentries:
         self._forgotten += inodes
         if self._forgotten < max(_SWEEP_MIN, len(self._nodes) // 2):
             return
-        self._forgotten, nodes, now_s = 0, self._nodes, self._clock()
+        self._forgotten = 0
+        nodes = self._nodes
+        now_s = self._clock()
         self._places = {ino: place for ino, place in self._places.items() if ino in nodes}
         for directory, names in list(self._names.items()):
+            # The placeholder of a rename (inode 0) is never in `nodes`, but must stay until it expires.
             for name in [name for name, (ino, until_s, _) in names.items() if ino not in nodes and (ino or until_s < now_s)]:
                 del names[name]
             if not names:

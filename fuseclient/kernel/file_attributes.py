@@ -28,28 +28,28 @@ _FSXATTR: Final = struct.Struct("<IIIII8x")  # xflags extsize nextents projid co
 _XFLAGS: Final = {0x08: IMMUTABLE_FL, 0x10: APPEND_FL, 0x20: SYNC_FL, 0x40: NOATIME_FL, 0x80: NODUMP_FL}
 
 
-def call(operations: Operations, ino: int, r: Ioctl, caller: Caller) -> Any:
+def call(operations: Operations, ino: int, request: Ioctl, caller: Caller) -> Any:
     """Execute an ioctl. Returns the inode's flags, or an awaitable."""
-    if r.cmd in _GETFLAGS or r.cmd == _FSGETXATTR:
+    if request.cmd in _GETFLAGS or request.cmd == _FSGETXATTR:
         return operations.attributes.getflags(ino)
-    if r.cmd in _SETFLAGS:
-        return operations.attributes.setflags(ino, _unpack(_FLAGS, r.data)[0], caller)
-    if r.cmd == _FSSETXATTR:
-        return operations.attributes.setflags(ino, _wanted(r.data), caller)
+    if request.cmd in _SETFLAGS:
+        return operations.attributes.setflags(ino, _unpack(_FLAGS, request.data)[0], caller)
+    if request.cmd == _FSSETXATTR:
+        return operations.attributes.setflags(ino, _parse_fsxattr(request.data), caller)
     raise FsError(errno.ENOTTY)
 
 
-def answer(r: Ioctl, flags: int) -> bytes:
-    """The body of the reply."""
-    if r.cmd == _FSGETXATTR:
+def answer(request: Ioctl, flags: int) -> bytes:
+    """Encode the body of the reply to an ioctl, given the inode's flags."""
+    if request.cmd == _FSGETXATTR:
         xflags = sum(xflag for xflag, flag in _XFLAGS.items() if flags & flag)
         out = _FSXATTR.pack(xflags, 0, 0, 0, 0)
     else:
         out = _FLAGS.pack(flags)
-    return p.IOCTL_OUT.pack(0, 0, 0, 0) + out[: r.out_size].ljust(r.out_size, b"\0")
+    return p.IOCTL_OUT.pack(0, 0, 0, 0) + out[: request.out_size].ljust(request.out_size, b"\0")
 
 
-def _wanted(data: bytes) -> int:
+def _parse_fsxattr(data: bytes) -> int:
     """The flags of a struct fsxattr. Raises EOPNOTSUPP for other flags, extent sizes and projects: KeelFS has none."""
     xflags, extsize, _, projid, cowextsize = _unpack(_FSXATTR, data)
     if extsize or projid or cowextsize or xflags & ~sum(_XFLAGS):

@@ -1,19 +1,22 @@
 """Makes sure that the kernel learns the new end of a file that another mount has shortened.
 
-No notification sets a size. A program that reads below the old size causes only a READ, and the kernel takes a short answer for
-the end of the file. But it ignores that end if the inode was invalidated, written or got new attributes since the READ began.
-It then gives the program zeros up to the old size (fuse_read_update_size in fs/fuse/file.c). Once it has taken the end from one
-short answer, it also ignores those of all other READs that are under way.
+No notification sets a size. A program that reads below the old size causes only a READ, and the kernel treats a short answer as
+the end of the file. But it ignores that end if the READ was *overtaken*: if the inode was invalidated, written or given new
+attributes after the READ began. It then returns zeros up to the old size (fuse_read_update_size in fs/fuse/file.c). Once it has
+accepted the end from one short answer, it also ignores the ends in all other READs that are in flight.
 
-A READ keeps its pages locked, so a drop of pages that has overtaken it cannot end. While a drop is under way, the driver
-therefore trusts no short READ, nor one that a change on this mount has overtaken, and begins a *round*. For that time it defers
-the file's invalidations, their acknowledgements and the answers with its attributes. A round has three steps:
-1. The driver refuses each short READ. The kernel's first try is a read-ahead, whose error no program sees, and the kernel
-   repeats it page by page. The driver holds the repetitions until it has them all, or one with the real end.
-2. It answers the one with the lowest end, which nothing can have overtaken, and waits until the kernel has processed that.
-3. It answers the others, which are now beyond the end that the kernel knows.
-A repetition that misses its round is refused again, and on rare occasions a first try is no read-ahead. Then a program gets
-EINTR, not zeros.
+A READ keeps its pages locked, so a page drop that has overtaken it cannot finish. While a drop is in progress, the driver
+therefore assumes that every short READ was overtaken. Such a READ, or one that a change on this mount has overtaken, starts a
+*round*. During a round, the driver defers the file's invalidations, their acknowledgements, and the answers that carry its
+attributes. A round has three steps:
+
+1. The driver refuses each short READ. The kernel's first attempt is a read-ahead, whose error no program sees, and the kernel
+   retries it page by page. The driver holds the retries until it has them all, or one that shows the real end.
+2. It answers the retry with the lowest end, which nothing can have overtaken, and waits until the kernel has processed it.
+3. It answers the other retries, which are now beyond the end that the kernel knows.
+
+A retry that misses its round is refused again, and on rare occasions a first attempt is not a read-ahead. In these cases the
+program gets EINTR rather than zeros.
 """
 
 from __future__ import annotations
@@ -30,45 +33,49 @@ from keelfs.fuseclient.kernel.replies import inval_inode
 
 #: How long a step of a round waits after its last event. Other mounts' changes wait as long.
 DEFER_S: Final = 0.4
-_LOOK_AGAIN_S: Final = 0.001
+_POLL_S: Final = 0.001
 
 
 @dataclass(slots=True)
 class _Round:
-    """One attempt to tell the kernel a file's end. `until_s`: the deadline of the present step."""
+    """One attempt to make the kernel accept a file's new end. `until_s` is the deadline of the current step."""
 
     until_s: float
-    looked: asyncio.Future[None]  # held READs wait for it
-    #: The bytes and the caller of each refused READ. A READ that begins in these bytes is its repetition.
+    next_poll: asyncio.Future[None]  # held READs wait for it
+    #: The byte range and the caller of each refused READ. A READ that begins in such a range is a retry.
     refused: list[tuple[range, int]] = field(default_factory=list)
-    awaited: set[int] = field(default_factory=set)  # those callers, until their repetitions arrive
-    held: dict[int, int] = field(default_factory=dict)  # the ends that held repetitions have found, by their offsets
-    #: Callers that have repeated a whole page, and may go on to the next; and whether each was asleep at the last look.
+    awaited: set[int] = field(default_factory=set)  # the callers of refused READs, until their retries arrive
+    held: dict[int, int] = field(default_factory=dict)  # by offset: where the data of each held retry ends
+    #: Callers whose retry returned a full page, and which may go on to the next. The value is whether the caller was asleep at
+    #: the last poll.
     advancing: dict[int, bool] = field(default_factory=dict)
     passed: set[int] = field(default_factory=set)  # the offsets of those pages. Each prolongs the round only once
     reading: set[int] = field(default_factory=set)  # advancing callers, while their next READ waits for its data
-    end: int | None = None  # of the one READ that was answered
-    caller: int = 0  # of that READ
-    is_learnt: bool = False  # the kernel has processed that answer
+    end: int | None = None  # where the data of the READ that was answered in step 2 ends
+    caller: int = 0  # the thread that sent that READ
+    is_processed: bool = False  # the kernel has processed that answer
 
     def receive(self, offset: int, pid: int) -> bool:
-        """Stop awaiting or holding a READ. Returns whether it is a repetition."""
+        """Register the arrival of a READ, which is then no longer awaited or held. Returns whether it is a retry."""
         self.held.pop(offset, None)
         self.advancing.pop(pid, None)
         self.reading.discard(pid)
-        repeated = {caller for refused, caller in self.refused if offset in refused}
-        if repeated:
-            self.awaited -= {pid, *repeated}  # any thread that waits for the page may repeat the READ
-        return bool(repeated)
+        first_callers = {caller for refused, caller in self.refused if offset in refused}
+        if first_callers:
+            self.awaited -= {pid, *first_callers}  # any thread that waits for the page may retry the READ
+        return bool(first_callers)
 
     def watch_advancing(self) -> None:
-        """Forget the callers that were asleep at two looks. If one had sent another READ, the driver would have got it."""
+        """Forget the advancing callers that were asleep at two polls in a row.
+
+        If such a caller had sent another READ, the driver would have received it between the polls.
+        """
         states = [(pid, was_asleep, not is_busy(pid)) for pid, was_asleep in self.advancing.items()]
         self.advancing = {pid: is_asleep for pid, was_asleep, is_asleep in states if not (was_asleep and is_asleep)}
 
 
 class FileEnds:
-    """For the files of one mount, by node id."""
+    """Tracks the files of one mount whose size in the kernel may be too large, and runs their rounds. Keyed by node id."""
 
     def __init__(self, pages: PageDrops) -> None:
         self.old_sizes: dict[int, int] = {}  # of changed files: the largest size that the kernel may still have
@@ -76,7 +83,7 @@ class FileEnds:
         self._rounds: dict[int, _Round] = {}
 
     def changed(self, nodeid: int, old_size: int) -> None:
-        """Record that a file has changed, which had this size."""
+        """Record that a file has changed. `old_size` is its size before the change, in bytes."""
         if old_size > self.old_sizes.get(nodeid, 0):
             self.old_sizes[nodeid] = old_size
 
@@ -86,6 +93,7 @@ class FileEnds:
             self.old_sizes.pop(nodeid, None)
 
     def is_deferred(self, nodeid: int) -> bool:
+        """Whether the file is in a round, during which no invalidation of it may be sent."""
         return nodeid in self._rounds
 
     def begin_wait(self, nodeid: int, pid: int) -> None:
@@ -97,69 +105,82 @@ class FileEnds:
     def may_answer(
         self, nodeid: int, offset: int, size: int, length: int, pid: int, *, is_overtaken: bool = False
     ) -> bool | asyncio.Future[None]:
-        """Decide on a buffered READ of `size` bytes that has found `length`. The caller must send the answer, or EINTR, before
-        it returns to the event loop. If the result is a future, the caller must ask again when that is done.
-        `is_overtaken`: the inode has changed while the READ waited."""
-        end, old_size, is_dropping = offset + length, self.old_sizes.get(nodeid, 0), is_overtaken or self._pages.has(nodeid)
+        """Decide how to answer a buffered READ that asked for `size` bytes and got `length`.
+
+        Returns True to send the data, or False to send EINTR. Send either before returning to the event loop, or an
+        invalidation could overtake it. If the result is a future, call this again when it is done. `is_overtaken` means that
+        the inode changed while the READ waited.
+        """
+        end = offset + length
+        old_size = self.old_sizes.get(nodeid, 0)
+        is_dropping = is_overtaken or self._pages.has(nodeid)
         current = self._rounds.get(nodeid)
-        is_repetition = current is not None and current.receive(offset, pid)
+        is_retry = current is not None and current.receive(offset, pid)
         if length == size and end < old_size:
-            if current is not None and is_repetition and pid:
+            # A full answer implies no end, and is always safe. But the caller of a retry may reach the end on one of its next
+            # pages, so keep the round open for it.
+            if current is not None and is_retry and pid:
                 current.advancing[pid] = False
                 if offset not in current.passed:
                     current.passed.add(offset)
                     current.until_s = monotonic() + DEFER_S
             return True
-        has_real_end = length > 0 or not offset  # after an empty answer, the kernel takes `offset` for the size
+        has_real_end = length > 0 or not offset  # after an empty answer, the kernel treats `offset` as the size
         if end >= old_size or (has_real_end and not is_dropping):
+            # Either the file has not shrunk, or the kernel will accept this end. No round is needed.
             if not is_dropping:
                 self.old_sizes.pop(nodeid, None)
             return True
         current = current or self._begin_round(nodeid)
         if current.end is not None:
-            if current.is_learnt and end >= current.end:
+            # Step 3. If this READ were answered before the kernel has the new end, its caller could get zeros.
+            if current.is_processed and end >= current.end:
                 return True
-        elif is_dropping and not is_repetition:
+        elif is_dropping and not is_retry:
+            # Step 1. Let the running drop reach the kernel first, or it could overtake the retry as well.
             self._pages.wait_until_begun(nodeid)
             current.refused.append((range(offset, offset + size), pid))
             current.awaited.add(pid)
             current.until_s = monotonic() + DEFER_S
             return False
         elif has_real_end or not (current.awaited or any(other < end for other in current.held.values())):
+            # Step 2. The kernel accepts only the first end that it gets, so this must be the real or the lowest one.
             current.end, current.caller, current.until_s = end, pid, monotonic() + DEFER_S
             return True
-        if is_repetition:
+        if is_retry:
             current.held[offset] = end
-        return current.looked
+        return current.next_poll
 
     def _begin_round(self, nodeid: int) -> _Round:
         loop = asyncio.get_running_loop()
-        begun = self._rounds[nodeid] = _Round(monotonic(), loop.create_future())
+        new_round = self._rounds[nodeid] = _Round(monotonic(), loop.create_future())
         self._pages.defer(nodeid, inval_inode(nodeid, data=True))
-        loop.call_soon(self._look, nodeid)
-        return begun
+        loop.call_soon(self._poll, nodeid)
+        return new_round
 
-    def _look(self, nodeid: int) -> None:
-        """Advance a round, and let its held READs ask again."""
+    def _poll(self, nodeid: int) -> None:
+        """Advance a round, and wake its held READs so that they call `may_answer` again."""
         current, loop = self._rounds[nodeid], asyncio.get_running_loop()
         is_overdue = monotonic() >= current.until_s
-        looked, current.looked = current.looked, loop.create_future()
-        looked.set_result(None)
+        this_poll, current.next_poll = current.next_poll, loop.create_future()
+        this_poll.set_result(None)
         if current.end is None:
             current.watch_advancing()
             is_over = not (current.awaited or current.held or current.advancing or current.reading)
-            if is_overdue:  # nobody has waited for those read-aheads. READs that were held for their sake get another step
+            if is_overdue:
+                # The missing retries will not come, because no program was waiting for those read-aheads. If READs were held
+                # because of them, extend the round so that they can be answered.
                 is_over = not (current.awaited and current.held)
                 current.awaited.clear()
                 current.until_s = monotonic() + DEFER_S
-        elif current.is_learnt:
+        elif current.is_processed:
             is_over = is_overdue or not (current.awaited or current.held)
         else:
             is_over = False
             if is_overdue or not is_busy(current.caller):  # the kernel processes an answer in the caller's thread
-                current.is_learnt, current.until_s = True, monotonic() + DEFER_S
+                current.is_processed, current.until_s = True, monotonic() + DEFER_S
         if is_over:
             del self._rounds[nodeid]
             self._pages.resume(nodeid)
         else:
-            loop.call_later(_LOOK_AGAIN_S, self._look, nodeid)
+            loop.call_later(_POLL_S, self._poll, nodeid)

@@ -7,9 +7,10 @@ Instead, the driver closes the directory's *gate*: it invalidates the directory'
 kernel uses any name there, it checks the permission to search, and so sends a GETATTR. The driver holds that request until the
 names are dropped. No new call can see them, so the mount may acknowledge.
 
-A call that was already past the gate also checks permissions, but with the lock held, so it must not be held up. The requests
-are identical, and only the caller's kernel stack tells them apart. Callers whose stacks the mount may not read wait until the
-gate has been closed for CACHED_S: with the default --entry-cache, the names have expired by then.
+A call that was already past the gate also checks permissions, but with the directory locked. Delaying it would block the drop
+that it waits for. The two GETATTRs are identical, and only the caller's kernel stack tells them apart. If the mount may not
+read the stack, the caller waits until the gate has been closed for CACHED_S. With the default --entry-cache, the names have
+expired by then.
 """
 
 from __future__ import annotations
@@ -22,15 +23,18 @@ from typing import Final
 from keelfs.fuseclient.kernel.callers import walks_path
 from keelfs.protos.lease_times import CACHED_S
 
-#: Drops of names that take longer count as blocked. Most need microseconds, and no gate.
+#: Close the gates if dropping names takes longer than this. Most drops take microseconds, and need no gate.
 CLOSE_AFTER_S: Final = 0.02
 
 
 class Gates:
-    """The gates of one mount. While any is closed, the kernel must get no attributes to cache: they could be a directory's.
+    """The gates of one mount.
 
-    `pending` returns futures for the notifications about names that are queued so far. `invalidate` drops the attributes of a
-    directory."""
+    While any gate is closed, no answer may carry cacheable attributes. If the kernel cached those of a gated directory, it
+    would stop sending the GETATTR that the gate holds.
+
+    `pending` returns futures for the name notifications that are queued so far. `invalidate` drops a directory's attributes.
+    """
 
     def __init__(self, pending: Callable[[], list[asyncio.Future[None]]], invalidate: Callable[[int], None]) -> None:
         self.closed: dict[int, float] = {}  # by directory: when a name in it last became outdated, or the gate was closed
@@ -40,11 +44,13 @@ class Gates:
         self._waiting: list[asyncio.Future[None]] = []
 
     def add(self, directory: int, *, is_first: bool) -> None:
-        """Record a notification about names in a directory. `is_first`: all earlier ones are written."""
+        """Record a queued notification about names in a directory. `is_first` means that all earlier ones are written."""
         if is_first:
             self._outdated.clear()
         self._outdated.add(directory)
-        if self.closed:  # a rename that was past the gate can take an outdated name to another directory
+        # While any gate is closed, close this one at once: a rename that was already past a gate can move an outdated name to
+        # another directory.
+        if self.closed:
             self.close()
 
     def close(self) -> None:
@@ -60,6 +66,7 @@ class Gates:
 
     def _open_if_written(self) -> None:
         if pending := self._pending():
+            # Check again afterwards, because more notifications may be queued in the meantime.
             pending[0].add_done_callback(lambda _: self._open_if_written())
             return
         self.closed.clear()
@@ -67,9 +74,14 @@ class Gates:
             self._waiting.pop().set_result(None)
 
     async def wait(self, directory: int, pid: int, expired_s: float) -> None:
-        """Return when a thread that asks for the attributes of a directory may have them. `expired_s`: when the last of its
-        names expires. A drop may be blocked for longer, such as by a change in another volume whose servers are down."""
+        """Hold a thread's GETATTR of a directory until the gate opens, or the directory's names have expired.
+
+        `expired_s` is when the last of these names expires. The limit matters because a drop may stay blocked for longer, for
+        example by a change in another volume whose servers are down.
+        """
         is_walking = await walks_path(pid)
+        # A thread that is not resolving a path may hold the lock that the drop needs, so it must pass. The gate may also have
+        # opened while the stack was being read.
         if is_walking is False or directory not in self.closed:
             return
         until_s = expired_s if is_walking else min(expired_s, self.closed[directory] + CACHED_S)

@@ -1,4 +1,4 @@
-"""Decides who reads the next request from /dev/fuse: the event loop, or a thread after a long WRITE.
+"""Moves the reading of /dev/fuse from the event loop to a thread while large WRITEs arrive.
 
 The kernel copies a request in the reader's system call, and one long WRITE is usually followed by another. The thread reads
 into a new `bytes`, which the write path keeps (dirty_extent.py). There is one reader at a time, so requests stay in order.
@@ -19,13 +19,13 @@ from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.negotiation import MAX_WRITE_BYTES
 
 BUFFER_BYTES: Final = MAX_WRITE_BYTES + p.IN_HEADER_BYTES + p.WRITE_IN.size + 4096
-#: A shorter request would waste much of its buffer.
+#: The request size from which the thread takes over. A shorter request would waste much of its dedicated buffer.
 LONG_REQUEST_BYTES: Final = MAX_WRITE_BYTES * 3 // 4
 _WAIT_MS: Final = 50
 
 
 class Intake:
-    """The thread that stands in for the event loop's reader of a descriptor."""
+    """A thread that temporarily reads a descriptor in place of the event loop."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -33,7 +33,10 @@ class Intake:
         self._is_stopped = False
 
     def stand_in(self, reader: Callable[[], None], receive: Callable[[bytes, int], None]) -> None:
-        """Suspend `reader` until a request is short, or none comes. `receive` gets each request's buffer and size."""
+        """Read requests in the thread until one is short or none arrives, and then reinstall the event loop's `reader`.
+
+        `receive` is called on the event loop with each request's buffer and size.
+        """
         loop = asyncio.get_running_loop()
 
         def on_read(read: asyncio.Future[tuple[bytes, int]]) -> None:
@@ -51,7 +54,7 @@ class Intake:
         self._thread.run(_next_request, self._fd).add_done_callback(on_read)
 
     def stop(self) -> None:
-        """Pass on no more requests. One that the thread still reads stays unanswered, and a successor gets it again."""
+        """Stop delivering requests. If the thread still reads one, it stays unanswered, and a successor gets it again."""
         self._is_stopped = True
         asyncio.get_running_loop().remove_reader(self._fd)
 
@@ -62,11 +65,15 @@ class Intake:
 
 
 def _next_request(fd: int) -> tuple[bytes, int]:
-    """Read a request. The size is 0 after a pause or an error; if the error lasts, the event loop's next read gets it too."""
+    """Read a request into a new buffer, and return the buffer and the request's size.
+
+    The size is 0 after a timeout or an error. If the error persists, the event loop's next read reports it.
+    """
     with contextlib.suppress(OSError, MemoryError):
-        buffer, readable = buffers.allocate_bytes(BUFFER_BYTES), select.poll()
-        readable.register(fd, select.POLLIN)
-        readable.poll(_WAIT_MS)
+        buffer = buffers.allocate_bytes(BUFFER_BYTES)
+        poller = select.poll()
+        poller.register(fd, select.POLLIN)
+        poller.poll(_WAIT_MS)
         with buffer.getbuffer() as view:
             size = os.readv(fd, [view])
         return buffer.getvalue(), size

@@ -3,9 +3,9 @@
 The kernel ignores the answer to a GETATTR if the inode is invalidated between the creation of the request and the moment when
 the caller wakes up. The call goes on with the size and the mode from before (fuse_change_attributes in fs/fuse/inode.c). After
 an earlier change these are out of date: a read would stop at the old end of the file. So the driver invalidates only what the
-kernel has taken:
-- If the kernel has got nothing to cache since the last invalidation, the next one is omitted. The kernel would now accept an
-  answer that is older than the change. The driver therefore repeats the requests that were under way, or sends the
+kernel has cached:
+- If the kernel has received nothing to cache since the last invalidation, the next invalidation is omitted. The kernel would
+  then accept an answer that is older than the change. So the driver repeats the requests that were in flight, or sends the
   invalidation just before their answers.
 - If an answer has just been sent, the invalidation waits until the caller has run.
 
@@ -24,31 +24,38 @@ from typing import Final
 from keelfs.base.bounded import BoundedMap
 from keelfs.fuseclient.kernel.callers import wait_until_run
 
-#: Counted from the answer, so it also limits the sum of the waits in a burst of invalidations.
+#: How long an invalidation waits for a caller to run. It counts from the answer, so it also limits the total wait in a burst of
+#: invalidations.
 WAKE_MAX_S: Final = 0.1
-#: Of the event loop's time, in the long run. Otherwise one program without a CPU could stall the whole mount.
+#: The share of the event loop's time that these waits may take in the long run. Without this limit, one program that is starved
+#: of CPU time could stall the whole mount.
 _WAITING_SHARE: Final = 0.1
 _RECENT_MAX: Final = 1024
 
 
 class InvalidInodes:
-    """The inodes of one mount for which the kernel has got no attributes since their last invalidation."""
+    """The inodes of one mount for which the kernel has received no attributes since their last invalidation."""
 
     def __init__(self) -> None:
-        self.inodes: dict[int, bool] = {}  # whether the kernel has no pages either
+        self.inodes: dict[int, bool] = {}  # the value is True if the inode's pages were dropped too
         self.tick = 0  # counts the omitted invalidations
-        self._omitted: dict[int, int] = {}  # the tick of each inode's last one
+        self._omitted: dict[int, int] = {}  # by inode: the tick of its last omitted invalidation
         #: By thread, until its next request: the time of its last answer, and the inodes in it.
         self.waking: BoundedMap[int, tuple[float, Collection[int]]] = BoundedMap(_RECENT_MAX)
-        #: Inodes in the answers to changes, such as SETATTR and LINK. The kernel takes these whatever has overtaken them, so an
-        #: invalidation may have had no effect. None is omitted until the kernel asks for the attributes.
+        #: Inodes whose attributes were sent in the answer to a change, such as SETATTR or LINK. The kernel accepts these
+        #: attributes even after a newer invalidation, which then has had no effect. So no invalidation of such an inode is
+        #: omitted until the kernel asks for its attributes again.
         self._changed: BoundedMap[int, None] = BoundedMap(_RECENT_MAX)
         self._repaid_s = 0.0  # when the waits so far will be within their share
 
     def needs(self, ino: int, *, data: bool) -> bool:
-        """Whether an invalidation must be sent, which the caller then does. `data`: it drops the pages too."""
+        """Return whether an invalidation must be sent, and if so, record it as sent. With `data`, it drops the pages too.
+
+        This may block for up to WAKE_MAX_S, until the kernel has processed recent answers about the inode.
+        """
         has_no_pages = self.inodes.get(ino)
         if has_no_pages is not None and (has_no_pages or not data) and ino not in self._changed:
+            # The kernel has nothing to drop. Sending the invalidation could only make it ignore a GETATTR in flight.
             self._omitted[ino] = self.tick = self.tick + 1
             return False
         self._wait_for_callers(ino)
@@ -56,9 +63,13 @@ class InvalidInodes:
         return True
 
     def _wait_for_callers(self, ino: int) -> None:
-        """Block until the kernel has processed the answers about an inode. Their callers need only a CPU for that. The event
-        loop must not go on meanwhile, because later answers and acknowledgements rely on the invalidation."""
+        """Block until the kernel has processed the recent answers about an inode.
+
+        The callers only need to be scheduled for that. This blocks the event loop on purpose, because later answers and
+        acknowledgements rely on the invalidation having been sent.
+        """
         now_s = monotonic()
+        # Recent waits count as a debt that shortens this one, which keeps their sum within _WAITING_SHARE.
         debt_s = max(0.0, self._repaid_s - now_s) * _WAITING_SHARE
         for pid, (answered_s, inodes) in list(self.waking.items()):
             if now_s >= answered_s + WAKE_MAX_S:
@@ -66,7 +77,7 @@ class InvalidInodes:
             elif ino in inodes:
                 del self.waking[pid]
                 wait_until_run(pid, answered_s + WAKE_MAX_S - debt_s)
-                waited_s = min(monotonic() - now_s, WAKE_MAX_S)  # any more was a pause of this process
+                waited_s = min(monotonic() - now_s, WAKE_MAX_S)  # a longer time means that this process was paused
                 self._repaid_s = now_s + (debt_s + waited_s) / _WAITING_SHARE
 
     def was_omitted(self, ino: int, tick: int) -> bool:
@@ -83,7 +94,9 @@ class InvalidInodes:
         for ino in inodes:
             self.inodes.pop(ino, None)
             if is_change:
-                if len(self._changed) == _RECENT_MAX:  # the kernel may still have the attributes of the oldest
+                if len(self._changed) == _RECENT_MAX:
+                    # The oldest entry is about to be evicted. The kernel may still have that inode's attributes, so its next
+                    # invalidation must not be omitted.
                     self.inodes.pop(next(iter(self._changed)), None)
                 self._changed.put(ino, None)
 

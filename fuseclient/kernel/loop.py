@@ -1,8 +1,8 @@
 """Serves one mount: reads requests from /dev/fuse on the event loop, calls Operations, and writes the answers.
 
-A result that is available at once is sent at once, also that of a coroutine that never waits (eager.py). Any other awaitable is
-answered when it is done, in any order. No request can stop the loop: a refusal is sent as its errno, and anything unexpected is
-logged and sent as EIO.
+A result that is available at once is sent at once. That includes the result of a coroutine that never suspends (eager.py). Any
+other awaitable is answered when it is done, in any order. No request can stop the loop: an FsError is sent as its errno, and
+any other exception is logged and sent as EIO.
 
 A caller that is killed while it waits is released (waiting.py), and the operation continues without it.
 
@@ -55,7 +55,7 @@ from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
 from keelfs.fuseclient.kernel.routes import (
     AFTER_PAGES,
     DESCRIBED,
-    GONE,
+    STALE_IF_MISSING,
     OnSignal,
     Reply,
     Route,
@@ -67,28 +67,29 @@ from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch
 
 log = get_logger(__name__)
 
-_READ_AGAIN: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied
-_GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM))
+_TRANSIENT_ERRNOS: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied
+_DISCONNECTED_ERRNOS: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM))
 _REPEATABLE: Final = frozenset((Opcode.GETATTR, Opcode.STATX, Opcode.LOOKUP, Opcode.READDIRPLUS))
-#: The kernel caches pages or ACLs of the request's inode. It creates them before the request, and keeps some after an error.
+#: Requests with which the kernel caches pages or ACLs of the inode. It creates the cache entries before it sends the request,
+#: and keeps some of them even after an error.
 _FILLS_CACHE: Final = frozenset(
     (Opcode.READ, Opcode.WRITE, Opcode.READDIR, Opcode.READDIRPLUS, Opcode.READLINK, Opcode.GETXATTR)
 )
-_PAGES_MAX_S: Final = 30.0
+_PAGE_DROP_TIMEOUT_S: Final = 30.0
 #: From this size on, handing an answer to a thread takes less time than sending it.
 _LONG_ANSWER_BYTES: Final = 256 << 10
 _SENDERS_MAX: Final = 16
-_caller = functools.lru_cache(1024)(Caller)  # a program sends many requests
+_caller = functools.lru_cache(1024)(Caller)  # cached, because one program sends many requests
 _DECODERS: Final = codec.decoders(0)
 _write = os.write
 _unpack_header = p.IN_HEADER.unpack_from
 _PIECES_MAX: Final = 1000  # the kernel accepts at most 1024 in one write
-_OUTDATED: Final = Attempt.OUTDATED  # the lookup in the class is slow
+_OUTDATED: Final = Attempt.OUTDATED  # looking up an enum member is slow
 _SAME_AS: Final = {Opcode.RENAME2: Opcode.RENAME, Opcode.COPY_FILE_RANGE_64: Opcode.COPY_FILE_RANGE}
 
 
 class _AtOnce(list[Buffer]):
-    """Data that the event loop must send itself, because an invalidation could overtake a thread."""
+    """READ data that the event loop must send itself. If a thread sent it, an invalidation could reach the kernel first."""
 
 
 class KernelDriver:
@@ -111,12 +112,12 @@ class KernelDriver:
         self._mount = mount
         self.device: Final = None if mount is None else mount.device
         totals = None if meter is None else meter.totals
-        self._port = RouteContext(operations, fd, suid=self._options.suid, totals=totals, nodes=self._options.nodes)
+        self._ctx = RouteContext(operations, fd, suid=self._options.suid, totals=totals, nodes=self._options.nodes)
         self._meter = meter
         self._lanes: dict[int, MeterLane] = {}  # by opcode, for requests that are answered at once
-        self._totals = self._port.totals
-        self._refusal = (0, 0)  # the last one: request and errno
-        self._notifier = self._port.notifier
+        self._totals = self._ctx.totals
+        self._last_error = (0, 0)  # the request number and the errno of the last error reply
+        self._notifier = self._ctx.notifier
         self._old_sizes = self._notifier.ends.old_sizes
         self._invalid = self._notifier.invalid
         self._check_lease = operations.check_lease
@@ -131,12 +132,12 @@ class KernelDriver:
             Opcode.DESTROY: self._on_destroy,
             Opcode.NOTIFY_REPLY: lambda header: None,
         }
-        self._root = self._port.root
+        self._root = self._ctx.root
         self._requests = [0] * (max(Opcode) + 1)
         self._pending: dict[int, Pending] = {}
-        self._left: dict[int, Pending] = {}  # operations whose callers are gone
+        self._abandoned: dict[int, Pending] = {}  # operations whose callers are gone
         self._notifier.blockers = self._blockers
-        self._callers = CallerWatch(self._pending, self._port, self._leave)
+        self._callers = CallerWatch(self._pending, self._ctx, self._release_caller)
         self._senders: Workers | None = Workers("answer", _SENDERS_MAX)
         self._failures = 0
         self._malformed = 0
@@ -145,6 +146,7 @@ class KernelDriver:
         operations.attach_kernel(self._notifier)
 
     def _read_into(self, buffer: bytearray | mmap) -> None:
+        """Use this buffer for all further requests."""
         self._buffer: bytes | bytearray | mmap = buffer
         self._frame = memoryview(buffer)
         # Unlike os.readv, this returns None if there is no request. An exception would cost more than the system call.
@@ -152,7 +154,7 @@ class KernelDriver:
 
     def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
         """Send all requests to a wrapper of the operations. Call this before `serve`."""
-        self._port.operations = wrapper(self._port.operations)
+        self._ctx.operations = wrapper(self._ctx.operations)
 
     # --- lifetime
 
@@ -170,7 +172,7 @@ class KernelDriver:
         finally:
             self._intake.stop()
             self._callers.close()
-            await self._wind_up()
+            await self._shut_down()
 
     async def stop(self) -> None:
         """Unmount, if the driver was given the mount, and end `serve`. Operations under way get `stop_grace_s` to finish."""
@@ -190,7 +192,7 @@ class KernelDriver:
         return {
             **counts,
             "in_flight": len(self._pending),
-            "nodes": len(self._port.nodes),
+            "nodes": len(self._ctx.nodes),
             "failures": self._failures,
             "malformed": self._malformed,
             "interrupted": self._interrupted,
@@ -206,29 +208,31 @@ class KernelDriver:
         else:
             self._ended.set_exception(failure)
 
-    async def _wind_up(self) -> None:
+    async def _shut_down(self) -> None:
         """Let pending operations finish for a while after the kernel has closed the connection, then cancel them."""
-        futures = {pending.future for pending in (*self._pending.values(), *self._left.values())}
+        futures = {pending.future for pending in (*self._pending.values(), *self._abandoned.values())}
+        # A wait for a lock may never finish by itself, so cancel it without a grace period.
         for pending in self._pending.values():
             if pending.route.on_signal is OnSignal.CANCELS:
                 pending.future.cancel()
         if futures:
-            _, late = await asyncio.wait(futures, timeout=self._options.stop_grace_s)
-            await cancel_all(late)
+            _, unfinished = await asyncio.wait(futures, timeout=self._options.stop_grace_s)
+            await cancel_all(unfinished)
         if self._senders is not None:
             senders, self._senders = self._senders, None
             senders.close()
-            await asyncio.to_thread(senders.join)  # the descriptor may be closed next
+            # Wait for the threads, because the owner may close the descriptor as soon as `serve` returns.
+            await asyncio.to_thread(senders.join)
         await self._intake.close()
         await asyncio.to_thread(self._notifier.close)
-        gone = self._port.nodes.clear()
-        if gone:
-            self._port.operations.forget(gone)
+        inodes = self._ctx.nodes.clear()
+        if inodes:
+            self._ctx.operations.forget(inodes)
 
     # --- requests
 
     def _on_readable(self) -> None:
-        """Read requests until there are no more, or for `turn_s`."""
+        """Read and handle requests until none is left, or until `turn_s` has passed and other tasks must get their turn."""
         read, ended = self._read, self._ended
         assert ended is not None
         until_s = monotonic() + self._options.turn_s
@@ -236,8 +240,8 @@ class KernelDriver:
             try:
                 size = read()
             except OSError as failure:
-                if failure.errno not in _READ_AGAIN:
-                    self._end(None if failure.errno in _GONE else failure)
+                if failure.errno not in _TRANSIENT_ERRNOS:
+                    self._end(None if failure.errno in _DISCONNECTED_ERRNOS else failure)
                 return
             if size is None:
                 return
@@ -250,18 +254,18 @@ class KernelDriver:
 
     def _receive_from(self, buffer: bytes, size: int) -> None:
         """Handle a request that is in a buffer of its own."""
-        usual = self._buffer, self._frame
+        shared_buffer = self._buffer, self._frame
         self._buffer, self._frame = buffer, memoryview(buffer)
         try:
             self._receive(size)
         finally:
-            self._buffer, self._frame = usual
+            self._buffer, self._frame = shared_buffer
 
     def _receive(self, size: int) -> float:
-        """Handle one request, and return the time. Never raises: a malformed request is counted, and answered if it has a
-        number.
+        """Handle the request in the buffer, and return the monotonic time afterwards. Never raises.
 
-        Every request passes here, so the steps are inlined: each extra call would slow down all cached requests."""
+        Every request passes here, so the steps are inlined: each extra call would slow down all cached requests.
+        """
         meter = self._meter
         began_s = 0.0 if meter is None else monotonic()
         try:
@@ -281,31 +285,34 @@ class KernelDriver:
             self._failures += 1
             log.exception("request %d failed", opcode)
             return monotonic()
-        ino, caller, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, _caller(uid, gid, pid), None, 0.0
+        ino = self._root if nodeid == p.ROOT_ID else nodeid
+        caller, value, now_s = _caller(uid, gid, pid), None, 0.0
         if self._identifies_callers:
             caller = identify(opcode, caller)
             uid = caller.uid
         if ino in self._invalid.inodes and opcode in _FILLS_CACHE:
             self._invalid.fills(ino, acls=opcode == Opcode.GETXATTR)
-        self._invalid.waking.pop(pid, None)
+        self._invalid.waking.pop(pid, None)  # a new request proves that the thread has processed its last answer
         if USER.get() != caller.uid:  # cheaper than setting it each time
             USER.set(caller.uid)
         try:
-            if (renewal := self._check_lease()) is None:  # after a pause of this process, the caches must expire first
-                value = route.call(self._port, ino, request, caller)
+            # Check the lease first. If it ran out while this process was paused, the caches would give stale answers.
+            if (renewal := self._check_lease()) is None:
+                value = route.call(self._ctx, ino, request, caller)
             else:
-                if opcode == Opcode.WRITE:  # through a handle of an earlier worker. The next request overwrites the buffer
+                # This WRITE comes through an earlier worker's handle. Copy its data before the next request overwrites it.
+                if opcode == Opcode.WRITE:
                     request = request._replace(data=memoryview(bytes(request.data)))
-                value = _awaited(functools.partial(route.call, self._port, ino, request, caller), after=renewal)
+                value = _call_async(functools.partial(route.call, self._ctx, ino, request, caller), after=renewal)
             if value.__class__ is CoroutineType:
                 value = eager.start(value)  # most coroutines finish without waiting, and then need no task
             if value is not None and hasattr(value, "__await__"):
                 self._answer_later(unique, route, ino, request, caller, value)
-            elif not (self._port.pages.busy and self._held_back(unique, route, ino, request, caller, value)):
-                is_checked = self._old_sizes and opcode == Opcode.READ
-                if not is_checked or (value := self._checked_end(unique, route, ino, request, caller, value)) is not None:
-                    reply = route.encode(self._port, unique, ino, request, value)
-                    now_s = monotonic()  # not later: the reply wakes the caller, which may take our processor
+            elif not (self._ctx.pages.busy and self._delay_for_pages(unique, route, ino, request, caller, value)):
+                checks_end = self._old_sizes and opcode == Opcode.READ
+                if not checks_end or (value := self._checked_end(unique, route, ino, request, caller, value)) is not None:
+                    reply = route.encode(self._ctx, unique, ino, request, value)
+                    now_s = monotonic()  # before sending: the reply wakes the caller, which may preempt us
                     self._send(unique, route, ino, caller.pid, value, reply)
         except asyncio.CancelledError:  # the operation awaited a cancelled future
             self._refuse(unique, route, ino, request, caller, FsError(errno.EIO, "cancelled"))
@@ -324,10 +331,11 @@ class KernelDriver:
         return now_s
 
     def _errno_of(self, unique: int) -> int:
-        """The result of the request that has just been answered."""
-        return self._refusal[1] if self._refusal[0] == unique else 0
+        """Return the errno of the request that has just been answered, or 0 if it succeeded."""
+        return self._last_error[1] if self._last_error[0] == unique else 0
 
     def _reject(self, error: ProtocolError, size: int) -> None:
+        """Count a malformed request, and answer it with EIO if its header is complete."""
         self._malformed += 1
         log.warning("unreadable request: %s", error)
         if size >= p.IN_HEADER_BYTES:
@@ -343,16 +351,19 @@ class KernelDriver:
         request: Any,
         caller: Caller,
         awaitable: Awaitable[Any],
-        port: RouteContext | None = None,
+        ctx: RouteContext | None = None,
     ) -> None:
-        # A future needs no task, and a completed one not even an iteration of the event loop.
+        """Answer a request when `awaitable` completes. `ctx`, if given, replaces the usual context for encoding the reply."""
+        # A future needs no task, and a completed future is answered without another iteration of the event loop.
         future = awaitable if isinstance(awaitable, asyncio.Future) else asyncio.ensure_future(awaitable, loop=self._loop)
+        # Remember both invalidation counters, so that `_complete` can detect a result that became stale while it waited.
         ticks = self._notifier.invalidated.tick, self._invalid.tick
-        pending = Pending(future, route, ino, request, caller, port or self._port, *ticks)
+        pending = Pending(future, route, ino, request, caller, ctx or self._ctx, *ticks)
         if future.done():
             self._complete(unique, pending)
             return
         self._pending[unique] = pending
+        # The kernel may send no INTERRUPT for these requests. Without polling, a killed caller could not be released.
         if route.opcode in UNINTERRUPTED and not self._callers.exits.is_set:
             self._callers.watch_exits()
         future.add_done_callback(functools.partial(self._on_done, unique))
@@ -364,31 +375,38 @@ class KernelDriver:
         if pending is not None:
             self._complete(unique, pending)
             return
-        left = self._left.pop(unique, None)
-        if left is not None:
-            unseen.completed(left)
+        abandoned = self._abandoned.pop(unique, None)
+        if abandoned is not None:
+            unseen.completed(abandoned)
 
     def _complete(self, unique: int, pending: Pending) -> None:
-        future, route, ino, request, caller, port, tick, omitted_tick, attempt = pending
+        """Answer a request whose operation has finished, unless it must be repeated or delayed."""
+        future, route, ino, request, caller, ctx, tick, omitted_tick, attempt = pending
         meter, value = self._meter, None
         now_s = 0.0 if meter is None else monotonic()
         try:
             value = future.result()
+            # The result may predate a change that the kernel was not notified of: a drop has skipped this READ's pages, or an
+            # invalidation was omitted. The kernel would cache the stale result, so run the operation again.
             if attempt is _OUTDATED or (omitted_tick != self._invalid.tick and self._must_repeat(pending, value)):
-                again = functools.partial(route.call, self._port, ino, request, caller)
-                self._answer_later(unique, route, ino, request, caller, _awaited(again))
-                self._mark(unique, Attempt.REPEATED)
+                retry = functools.partial(route.call, self._ctx, ino, request, caller)
+                self._answer_later(unique, route, ino, request, caller, _call_async(retry))
+                self._set_attempt(unique, Attempt.REPEATED)
                 return
-            if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, caller, value):
-                self._mark(unique, attempt)  # the delay has made a new Pending, which must not be repeated again
+            # An answer that has already waited for a page drop has a context of its own, and does not wait again. Otherwise a
+            # file that keeps changing could delay it forever.
+            if ctx.pages.busy and ctx is self._ctx and self._delay_for_pages(unique, route, ino, request, caller, value):
+                self._set_attempt(unique, attempt)  # the delay has made a new Pending, which must not be repeated again
                 return
+            # The inode was invalidated while the request waited. The caller may still get the result, but if the kernel cached
+            # it, later calls would see it too.
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
-                port = port.doubtful()
+                ctx = ctx.uncacheable()
             if self._old_sizes and route.opcode == Opcode.READ:
                 value = self._checked_end(unique, route, ino, request, caller, value, self._notifier.invalidated.hit(ino, tick))
                 if value is None:
                     return
-            self._send(unique, route, ino, caller.pid, value, route.encode(port, unique, ino, request, value))
+            self._send(unique, route, ino, caller.pid, value, route.encode(ctx, unique, ino, request, value))
         except asyncio.CancelledError:
             code = errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO
             self._refuse(unique, route, ino, request, caller, FsError(code, "cancelled"))
@@ -397,27 +415,31 @@ class KernelDriver:
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
 
-    def _mark(self, unique: int, attempt: Attempt) -> None:
+    def _set_attempt(self, unique: int, attempt: Attempt) -> None:
         self._pending[unique] = self._pending[unique]._replace(attempt=attempt)
 
     def _must_repeat(self, pending: Pending, value: Any) -> bool:
-        """Whether to repeat a request because its attributes may be older than an omitted invalidation (invalid_inodes.py).
-        If it cannot be repeated, this sends that invalidation now. Only the first call for a set-id file makes the check of
-        programs.py, so that call cannot."""
+        """Return whether to repeat a request because its attributes may predate an omitted invalidation (invalid_inodes.py).
+
+        If the request cannot be repeated, send that invalidation now, so that the kernel ignores the attributes. The GETATTR of
+        a set-id file is never repeated, because only the first call makes the check of programs.py.
+        """
         route = pending.route
-        outdated = [one for one in _described(route, value) if self._invalid.was_omitted(one, pending.omitted_tick)]
+        outdated = [ino for ino in _inodes_in_answer(route, value) if self._invalid.was_omitted(ino, pending.omitted_tick)]
         may_repeat = route.opcode in _REPEATABLE and not (route.opcode == Opcode.GETATTR and replies.is_set_id(value))
         if outdated and may_repeat and pending.attempt is Attempt.FIRST:
             return True
-        for one in outdated:
-            self._notifier.void_answers(one)
+        for ino in outdated:
+            self._notifier.void_answers(ino)
         return False
 
     def _checked_end(
         self, unique: int, route: Route, ino: int, request: codec.Read, caller: Caller, pieces: Any, is_overtaken: bool = False
     ) -> Any:
-        """The result of a READ, or None if its answer is delayed. Raises FsError if the kernel might ignore the end of the file
-        that it shows (file_ends.py)."""
+        """Return the data with which to answer a READ, or None if the answer has been delayed.
+
+        Raises EINTR if the READ is short, and the kernel might ignore the end of file that it implies (file_ends.py).
+        """
         if ino not in self._old_sizes or request.is_direct:
             return pieces
         length = sum(map(len, pieces))
@@ -428,37 +450,46 @@ class KernelDriver:
             raise FsError(errno.EINTR)
         if verdict is True:
             return pieces if length == request.size else _AtOnce(pieces)
-        self._answer_later(unique, route, ino, request, caller, _after(verdict, pieces))
+        self._answer_later(unique, route, ino, request, caller, _return_after(verdict, pieces))
         return None
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""
-        return any(self._notifier.invalidated.hit(ino, tick) for ino in _described(route, value))
+        return any(self._notifier.invalidated.hit(ino, tick) for ino in _inodes_in_answer(route, value))
 
     def _blockers(self, ino: int) -> Blockers:
-        """The requests that may block a drop of the file's pages. Marks the reads among them to be repeated, and leaves out
-        those that are being repeated."""
+        """Return the pending requests that may block a drop of the file's pages, and mark the READs among them as outdated.
+
+        The drop skips the pages of these READs, so they must be repeated, or they would fill the cache with old data. A READ is
+        repeated only once. After that it is left out here, and the drop waits for it.
+        """
         reads, truncating = [], False
-        for unique, (_, route, file, request, *_, attempt) in self._pending.items():
-            if file == ino and route.opcode == Opcode.READ and attempt is not Attempt.REPEATED and not request.is_direct:
-                self._mark(unique, Attempt.OUTDATED)
+        for unique, (_, route, request_ino, request, *_, attempt) in self._pending.items():
+            if request_ino == ino and route.opcode == Opcode.READ and attempt is not Attempt.REPEATED and not request.is_direct:
+                self._set_attempt(unique, Attempt.OUTDATED)
                 reads.append((request.offset, request.size))
-            elif file == ino and route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
+            elif request_ino == ino and route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
                 truncating = True
         return Blockers(reads, truncating)
 
-    def _held_back(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, value: Any) -> bool:
-        """Delay the answer if the kernel must first drop older pages. Returns whether it is delayed."""
-        file = AFTER_PAGES.get(route.opcode)
-        dropped = None if file is None else self._notifier.dropped(file(ino, request, value))
+    def _delay_for_pages(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, value: Any) -> bool:
+        """Delay the answer if the kernel must first drop the file's old pages. Returns whether it is delayed.
+
+        With the new size and the old pages, a program could read the zeros that pad the old last page (notify.py).
+        """
+        file_of = AFTER_PAGES.get(route.opcode)
+        dropped = None if file_of is None else self._notifier.dropped(file_of(ino, request, value))
         if dropped is None:
             return False
-        self._answer_later(unique, route, ino, request, caller, _after(dropped, value), self._port.doubtful())
+        # The value may become stale during the wait, so the kernel must not cache it.
+        self._answer_later(unique, route, ino, request, caller, _return_after(dropped, value), self._ctx.uncacheable())
         return True
 
     # --- answers
 
     def _send(self, unique: int, route: Route, ino: int, pid: int, value: Any, reply: Reply) -> None:
+        """Write a reply to the kernel. `value` is the result from which it was encoded."""
+        # Record what this reply lets the kernel cache. Otherwise the next invalidation would be omitted as redundant.
         if (described := DESCRIBED.get(route.encode)) is not None:
             self._invalid.answered(pid, described(value), is_change=route.opcode not in _REPEATABLE)
         if ino in self._invalid.inodes and route.opcode in _FILLS_CACHE:
@@ -475,29 +506,35 @@ class KernelDriver:
                     self._senders.send(_send_data, self.fd, pieces)
                 self._totals.read_bytes += size - p.OUT_HEADER_BYTES
         except OSError as failure:
+            # The kernel did not get the reply, so it will never send the FORGET or RELEASE for what the reply contained.
             if route.undo is not None:
-                route.undo(self._port, ino, value)
+                route.undo(self._ctx, ino, value)
             if not _is_withdrawn(failure):
                 raise
 
     def _refuse(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, error: Exception) -> None:
+        """Answer a request whose operation has failed."""
         code = error.errno if isinstance(error, FsError) else errno.EIO
         if not isinstance(error, FsError):
             self._failures += 1
             log.error("%s failed", route.opcode.name, exc_info=error)
-        if route.opcode == Opcode.LOOKUP and (kept := kept_name(self._port, unique, ino, request, code)):
+        # After a failed LOOKUP the kernel would drop the name, and detach the mounts below it (dentries.py).
+        if route.opcode == Opcode.LOOKUP and (reply := kept_name(self._ctx, unique, ino, request, code)):
             with contextlib.suppress(OSError):  # as in `_send_error`
-                self._send(unique, route, ino, caller.pid, None, kept)
+                self._send(unique, route, ino, caller.pid, None, reply)
             return
-        self._port.note_failure(ino, request)
-        if code == errno.ENOENT and route.opcode in GONE:
+        # After a failed direct write, the kernel may send a truncation that must be refused (truncations.py).
+        self._ctx.note_failure(ino, request)
+        # Another mount may have replaced the file. With ENOENT, the program would fail although the path exists. ESTALE makes
+        # the kernel resolve the path again.
+        if code == errno.ENOENT and route.opcode in STALE_IF_MISSING:
             code = errno.ESTALE
         if code == errno.ESTALE:
-            self._port.operations.looks_again(caller.pid)
+            self._ctx.operations.looks_again(caller.pid)
         self._send_error(unique, code)
 
     def _send_error(self, unique: int, code: int) -> None:
-        self._refusal = (unique, code)
+        self._last_error = (unique, code)
         self._totals.errors += code == errno.EIO
         try:
             os.write(self.fd, replies.error(unique, code))
@@ -529,32 +566,33 @@ class KernelDriver:
             os.write(self.fd, replies.body(header.unique, major_reply()))
             return
         try:
-            agreed = negotiate(init, self._options)
+            negotiated = negotiate(init, self._options)
         except ClientError as error:
             self._send_error(header.unique, errno.EPROTO)
             self._end(error)
             return
-        os.write(self.fd, replies.body(header.unique, init_reply(init, agreed, self._options)))
-        self._begin(agreed)
+        os.write(self.fd, replies.body(header.unique, init_reply(init, negotiated, self._options)))
+        self._begin(negotiated)
 
     def _begin(self, agreed: Negotiated) -> None:
+        """Set up the routes and the notifier for the negotiated capabilities, and report that the driver is ready."""
         self.agreed = agreed
         self._identifies_callers = agreed.has(InitFlag.ALLOW_IDMAP)
         self._routes = routes(agreed.flags)
-        self._port.caches_listings = agreed.drops_listings
+        self._ctx.caches_listings = agreed.drops_listings
         if not agreed.has(InitFlag.HAS_EXPIRE_ONLY):
-            self._port.limit_name_lifetime("before Linux 6.5")
+            self._ctx.limit_name_lifetime("before Linux 6.5")
         if self._meter is not None:
             self._lanes = {int(opcode): self._meter.lanes[request_name(Opcode(opcode))].at_once for opcode in self._routes}
         if agreed.minor >= p.MINOR_PRUNE:
-            self._port.nodes.prune = self._notifier.prune
+            self._ctx.nodes.prune = self._notifier.prune
         self._notifier.start(expires_names=agreed.has(InitFlag.HAS_EXPIRE_ONLY))
         log.debug("FUSE 7.%d, flags %#x", agreed.minor, agreed.flags)
         self.ready.set()
 
     def _forget(self, pairs: list[tuple[int, int]]) -> None:
         try:
-            self._port.forget(pairs)
+            self._ctx.forget(pairs)
         except Exception:
             self._failures += 1
             log.exception("forget failed")
@@ -568,13 +606,15 @@ class KernelDriver:
     def _on_interrupt(self, header: codec.Header) -> None:
         unique = self._body(header, Opcode.INTERRUPT).unique
         pending = self._pending.get(unique)
+        # Any signal ends a wait for a lock. Other requests end early only if their caller is being killed (callers.py).
         if pending is not None and pending.route.on_signal is OnSignal.CANCELS:
             self._interrupted += 1
             pending.future.cancel()
         self._callers.interrupted(unique)
 
-    def _leave(self, unique: int, code: int) -> None:
-        self._left[unique] = self._pending.pop(unique)
+    def _release_caller(self, unique: int, code: int) -> None:
+        """Answer a pending request with an errno. Its operation keeps running, and unseen.py cleans up after it."""
+        self._abandoned[unique] = self._pending.pop(unique)
         self._interrupted += 1
         self._send_error(unique, code)
         if self._meter is not None:
@@ -590,15 +630,15 @@ def request_name(opcode: Opcode) -> str:
     return _SAME_AS.get(opcode, opcode).name.lower()
 
 
-def _described(route: Route, value: Any) -> Iterable[int]:
-    """The inodes whose attributes an answer has."""
+def _inodes_in_answer(route: Route, value: Any) -> Iterable[int]:
+    """Return the inodes whose attributes are in an answer."""
     described = DESCRIBED.get(route.encode)
     return () if described is None else described(value)
 
 
 def _is_withdrawn(failure: OSError) -> bool:
     """Whether an answer failed because the kernel has withdrawn the request, or the whole mount is gone."""
-    return failure.errno == errno.ENOENT or failure.errno in _GONE
+    return failure.errno == errno.ENOENT or failure.errno in _DISCONNECTED_ERRNOS
 
 
 def _send_data(fd: int, pieces: Sequence[Buffer]) -> None:
@@ -609,13 +649,13 @@ def _send_data(fd: int, pieces: Sequence[Buffer]) -> None:
             raise
 
 
-async def _awaited(call: Callable[[], Any], *, after: Awaitable[None] | None = None) -> Any:
-    """Make a call in a task, so that its failure becomes the answer to the request."""
+async def _call_async(call: Callable[[], Any], *, after: Awaitable[None] | None = None) -> Any:
+    """Make a call from a coroutine, once `after` is done, so that a failure becomes the answer to the request."""
     if after is not None:
         await after
     return await result_of(call())
 
 
-async def _after(dropped: asyncio.Future[None], value: Any) -> Any:
-    await asyncio.wait((dropped,), timeout=_PAGES_MAX_S)
+async def _return_after(future: asyncio.Future[None], value: Any) -> Any:
+    await asyncio.wait((future,), timeout=_PAGE_DROP_TIMEOUT_S)
     return value

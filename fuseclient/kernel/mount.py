@@ -2,7 +2,7 @@
 
 Root calls mount(2). Other users need the set-uid program fusermount3, which opens the device, mounts, and passes the descriptor
 over a socket. Errors are MountErrors that tell the user what to do. This module never accesses the mounted file system itself,
-because the caller may be the one who serves it.
+because the caller may be the process that serves it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ log = get_logger(__name__)
 
 DEVICE: Final = "/dev/fuse"
 _DEVICE_NUMBER: Final = os.makedev(10, 229)
-#: The most pages in a request. Linux 6.13 has made it a setting.
+#: The limit on pages per request, which is configurable since Linux 6.13.
 PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")
 _PAGES_LIMIT_DEFAULT: Final = 256
 _FUSERMOUNT: Final = "fusermount3"
@@ -63,7 +63,7 @@ class MountOptions:
     nodiratime: bool = False
     selinux: tuple[str, ...] = ()
     atime: str = "relatime"  # or noatime, strictatime: for display only, because the file system itself maintains access times
-    sync: bool = False  # shown by findmnt, like `dirsync`; the file system itself does what they say
+    sync: bool = False  # shown by findmnt, like `dirsync`; the file system itself implements both
     dirsync: bool = False
     nonempty: bool = False  # allow a mountpoint that is not empty
     idmap: bool = False  # allow ID-mapped mounts of this one; negotiated in INIT
@@ -94,8 +94,8 @@ class KernelMount:
 
     def unmount(self) -> None:
         """Unmount and wait for the kernel. It may need answers meanwhile: do not call this on the thread that serves them."""
-        at = mounted_at(self.path)
-        if at is None or at.device != self.device:
+        mount_entry = mounted_at(self.path)
+        if mount_entry is None or mount_entry.device != self.device:
             return  # already unmounted, or replaced by another mount
         unmount(self.path, lazy=True)
 
@@ -107,7 +107,7 @@ class KernelMount:
 
 
 def read_ahead_kib(pages_limit: Path = PAGES_LIMIT) -> int:
-    """The kernel's read-ahead to set: as much as one READ holds, and at least 1 MiB."""
+    """Return the read-ahead to set in the kernel, in KiB: the size of the largest READ, and at least 1 MiB."""
     try:
         pages = max(int(pages_limit.read_text()), _PAGES_LIMIT_DEFAULT)
     except (OSError, ValueError):
@@ -117,28 +117,33 @@ def read_ahead_kib(pages_limit: Path = PAGES_LIMIT) -> int:
 
 def mount(mountpoint: str | os.PathLike[str], options: MountOptions | None = None) -> KernelMount:
     """Mount on a directory. Serve `KernelMount.fd` soon: until INIT is answered, every access to the mount waits."""
-    chosen = options or MountOptions()
-    path = check_mountpoint(mountpoint, chosen)
-    fd = _mount_as_root(path, chosen) if os.geteuid() == 0 else _mount_with_helper(path, chosen)
-    at = mounted_at(path)
-    return KernelMount(path, fd, at.device if at else None)
+    mount_options = options or MountOptions()
+    path = check_mountpoint(mountpoint, mount_options)
+    fd = _mount_as_root(path, mount_options) if os.geteuid() == 0 else _mount_with_helper(path, mount_options)
+    mount_entry = mounted_at(path)
+    return KernelMount(path, fd, mount_entry.device if mount_entry else None)
 
 
 def mount_over(path: str, options: MountOptions) -> KernelMount:
-    """Mount as root on an absolute path without looking at it. A dead mount may be there; it stays below the new one."""
+    """Mount as root on an absolute path without accessing it. A dead mount may be there; it stays below the new one."""
     fd = _mount_as_root(path, options)
-    at = mounted_at(path)
-    return KernelMount(path, fd, at.device if at else None)
+    mount_entry = mounted_at(path)
+    return KernelMount(path, fd, mount_entry.device if mount_entry else None)
 
 
 def passed_descriptor(mountpoint: Path) -> int | None:
-    """N for the mountpoint /dev/fd/N, which by libfuse's convention is mounted already. Raises MountError."""
-    found = re.fullmatch(r"/dev/fd/([0-9]{1,9})", str(mountpoint))
-    if found is None:
+    """Return N if the mountpoint is /dev/fd/N, and otherwise None.
+
+    By libfuse's convention, such a path names a FUSE descriptor that is already mounted. Raises MountError if N is not an open
+    descriptor of /dev/fuse.
+    """
+    match = re.fullmatch(r"/dev/fd/([0-9]{1,9})", str(mountpoint))
+    if match is None:
         return None
     if not mountpoint.is_char_device() or mountpoint.stat().st_rdev != _DEVICE_NUMBER:
         raise MountError(f"{mountpoint} is not an open descriptor of {DEVICE}; pass one, or name a directory")
-    os.set_inheritable(fd := int(found[1]), False)
+    fd = int(match[1])
+    os.set_inheritable(fd, False)
     return fd
 
 
@@ -152,24 +157,24 @@ def check_mountpoint(mountpoint: str | os.PathLike[str], options: MountOptions) 
     except NotADirectoryError:
         raise MountError(f"{path}: a part of the path is not a directory") from None
     except PermissionError:
-        raise MountError(f"{path}: no permission to look at it") from None
+        raise MountError(f"{path}: no permission to access it") from None
     except OSError as failure:
         raise _dead_mount(path, failure) from None
     if not stat.S_ISDIR(mode):
         raise MountError(f"{path} is not a directory; a volume is mounted on an empty directory")
     if options.nonempty:
         return path
-    at = mounted_at(path)
-    if at is not None:
-        raise MountError(f"{path} is already a mount ({at.fstype}); unmount it first, or choose another directory")
+    mount_entry = mounted_at(path)
+    if mount_entry is not None:
+        raise MountError(f"{path} is already a mount ({mount_entry.fstype}); unmount it first, or choose another directory")
     try:
         with os.scandir(path) as entries:
-            occupied = next(entries, None)
+            first_entry = next(entries, None)
     except PermissionError:
         raise MountError(f"{path}: no permission to read the directory") from None
-    if occupied is not None:
+    if first_entry is not None:
         raise MountError(
-            f"{path} is not empty (it holds {occupied.name!r}, which the mount would hide); "
+            f"{path} is not empty (it holds {first_entry.name!r}, which the mount would hide); "
             "choose an empty directory, or mount over it with -o nonempty"
         )
     return path
@@ -206,13 +211,15 @@ def _mount_as_root(path: str, options: MountOptions) -> int:
 
 
 def _mount_call(path: str, fd: int, options: MountOptions) -> None:
-    words = [f"fd={fd}", f"rootmode={stat.S_IFDIR:o}", f"user_id={os.geteuid()}", f"group_id={os.getegid()}"]
-    words += _common_words(options)
+    option_list = [f"fd={fd}", f"rootmode={stat.S_IFDIR:o}", f"user_id={os.geteuid()}", f"group_id={os.getegid()}"]
+    option_list += _common_options(options)
     fstype = f"fuse.{options.subtype}".encode()
     try:
-        libc.call("mount", os.fsencode(options.fsname), os.fsencode(path), fstype, _flags(options), ",".join(words).encode())
+        libc.call(
+            "mount", os.fsencode(options.fsname), os.fsencode(path), fstype, _flags(options), ",".join(option_list).encode()
+        )
     except OSError as error:
-        raise _refused(path, error.errno or 0) from error
+        raise _mount_error(path, error.errno or 0) from error
 
 
 def remount(path: str, options: MountOptions) -> None:
@@ -220,14 +227,14 @@ def remount(path: str, options: MountOptions) -> None:
     try:
         libc.call("mount", None, os.fsencode(path), None, _MS_REMOUNT | _flags(options), None)
     except OSError as error:
-        busy = f"files are open for writing; end their programs (fuser -vm {shlex.quote(path)})"
-        raise MountError(f"cannot remount {path}: {busy if error.errno == errno.EBUSY else error.strerror}") from error
+        busy_hint = f"files are open for writing; end their programs (fuser -vm {shlex.quote(path)})"
+        raise MountError(f"cannot remount {path}: {busy_hint if error.errno == errno.EBUSY else error.strerror}") from error
 
 
 def _flags(options: MountOptions) -> int:
     return sum(
         bit
-        for wanted, bit in (
+        for is_set, bit in (
             (options.read_only, _MS_RDONLY),
             (options.nosuid, _MS_NOSUID),
             (options.nodev, _MS_NODEV),
@@ -239,11 +246,11 @@ def _flags(options: MountOptions) -> int:
             (options.atime == "noatime", _MS_NOATIME),
             (options.atime == "strictatime", _MS_STRICTATIME),
         )
-        if wanted
+        if is_set
     )
 
 
-def _refused(path: str, code: int) -> MountError:
+def _mount_error(path: str, code: int) -> MountError:
     hints = {
         errno.EPERM: "mounting needs CAP_SYS_ADMIN; in a container, grant it or run without privileges through fusermount3",
         errno.ENODEV: "this kernel has no FUSE; load the module (modprobe fuse)",
@@ -254,13 +261,13 @@ def _refused(path: str, code: int) -> MountError:
     return MountError(f"cannot mount on {path}: {os.strerror(code)}" + (f"; {hint}" if hint else ""))
 
 
-def _common_words(options: MountOptions) -> list[str]:
-    words = [f"max_read={options.max_read}", *options.selinux]
+def _common_options(options: MountOptions) -> list[str]:
+    option_list = [f"max_read={options.max_read}", *options.selinux]
     if options.default_permissions:
-        words.append("default_permissions")
+        option_list.append("default_permissions")
     if options.allow_other:
-        words.append("allow_other")
-    return words
+        option_list.append("allow_other")
+    return option_list
 
 
 # --- as another user
@@ -272,8 +279,8 @@ def _mount_with_helper(path: str, options: MountOptions) -> int:
         raise _device_missing()
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        done = subprocess.run(
-            [program, "-o", ",".join(_helper_words(options)), "--", path],
+        process = subprocess.run(
+            [program, "-o", ",".join(_helper_options(options)), "--", path],
             env={**os.environ, "_FUSE_COMMFD": str(theirs.fileno())},
             pass_fds=[theirs.fileno()],
             capture_output=True,
@@ -281,8 +288,8 @@ def _mount_with_helper(path: str, options: MountOptions) -> int:
             check=False,
         )
         theirs.close()
-        if done.returncode != 0:
-            raise MountError(f"cannot mount on {path}: {_complaint(done)}")
+        if process.returncode != 0:
+            raise MountError(f"cannot mount on {path}: {_helper_error(process)}")
         _, fds, _, _ = socket.recv_fds(ours, 1, 1)
     if not fds:
         raise MountError(f"cannot mount on {path}: {program} passed no descriptor")
@@ -297,7 +304,7 @@ def _helper() -> str:
     return program
 
 
-def _helper_words(options: MountOptions) -> list[str]:
+def _helper_options(options: MountOptions) -> list[str]:
     switches = (
         (options.read_only, "ro", "rw"),
         (options.nosuid, "nosuid", "suid"),
@@ -305,29 +312,33 @@ def _helper_words(options: MountOptions) -> list[str]:
         (options.noexec, "noexec", "exec"),
         (options.atime == "noatime", "noatime", "atime"),
     )
-    words = [on if wanted else off for wanted, on, off in switches]
+    option_list = [on if is_set else off for is_set, on, off in switches]
     others = (options.sync, "sync"), (options.dirsync, "dirsync"), (options.nosymfollow, "nosymfollow")
-    words += [word for wanted, word in others if wanted]
-    return [*words, options.fsname_option, f"subtype={options.subtype}", *_common_words(options)]
+    option_list += [option for is_set, option in others if is_set]
+    return [*option_list, options.fsname_option, f"subtype={options.subtype}", *_common_options(options)]
 
 
-def _complaint(done: subprocess.CompletedProcess[str]) -> str:
-    text = done.stderr.strip()
+def _helper_error(process: subprocess.CompletedProcess[str]) -> str:
+    text = process.stderr.strip()
     if "failed to open" in text and "Permission denied" in text:
         return f"{text}; {DEVICE} is usually open to all (mode 0666): ask for that, or mount as root"
     if "not found in /etc/mtab" in text:
         return "another user has mounted it; unmount it as that user, or as root"
     if "user_allow_other" in text:
         return f"{text}; or mount without allow_other, for yourself only"
-    return text or f"{_FUSERMOUNT} ended with status {done.returncode}"
+    return text or f"{_FUSERMOUNT} ended with status {process.returncode}"
 
 
 # --- unmounting
 
 
 def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: bool = False) -> None:
-    """Unmount a path. `lazy`: detach it at once; the mount ends with its last user. `dead`: its process has died, so abort its
-    requests to release the callers. One of them may be that process itself, killed while it told the kernel to drop pages."""
+    """Unmount a path. Raises MountError.
+
+    With `lazy`, detach the mount at once; it ends when its last user is gone. Pass `dead` if the mount's process has died. Its
+    requests are then aborted, which releases the callers. That can include the mount's process itself, if it was killed while
+    it made the kernel drop pages.
+    """
     path = os.path.abspath(mountpoint)  # not realpath, which would access a mount that may be dead
     if mounted_at(path) is None:
         raise MountError(f"{path} is not a mount")
@@ -335,7 +346,7 @@ def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: boo
         _unmount_with_helper(path, lazy=lazy)
         return
     if dead:
-        _force_unmount(path)  # a mount in use is detached below
+        _force_unmount(path)  # this leaves a busy mount in place, which is then detached lazily
         lazy = mounted_at(path) is not None
         if not lazy:
             return
@@ -351,10 +362,11 @@ def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: boo
 
 
 def abort(path: str) -> None:
-    """End the connection of a mount as root, and leave the mount in place. Its callers get errors."""
-    busy = os.open(path, os.O_PATH)
+    """Abort the connection of a mount, as root, and leave the mount in place. Its callers get errors."""
+    # The open descriptor keeps the mount busy, so the forced unmount aborts its requests but cannot remove it.
+    busy_fd = os.open(path, os.O_PATH)
     _force_unmount(path)
-    os.close(busy)
+    os.close(busy_fd)
 
 
 def _force_unmount(path: str) -> None:
@@ -365,6 +377,6 @@ def _force_unmount(path: str) -> None:
 
 def _unmount_with_helper(path: str, *, lazy: bool) -> None:
     flags = "-uz" if lazy else "-u"
-    done = subprocess.run([_helper(), flags, "--", path], capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise MountError(f"cannot unmount {path}: {_complaint(done)}")
+    process = subprocess.run([_helper(), flags, "--", path], capture_output=True, text=True, check=False)
+    if process.returncode != 0:
+        raise MountError(f"cannot unmount {path}: {_helper_error(process)}")

@@ -48,8 +48,9 @@ WANTED: Final = (
 class DriverOptions(NamedTuple):
     """Settings of the driver. The defaults are based on measurements."""
 
-    #: The kernel holds back further reads when so many wait. With few, readers that wait for the store would stop cached reads.
-    #: But one large direct write sends so many requests at once, and the mount must copy them all, even if its buffer is full.
+    #: How many background requests may be unanswered before the kernel holds back further ones. If it is too low, reads that
+    #: wait for the store block cached reads. But one large direct write sends this many requests at once, and the mount must
+    #: copy them all, even if its buffer is full.
     max_background: int = 512
     adaptive_readdirplus: bool = True  # the kernel requests attributes only for directories whose entries are used
     turn_s: float = 0.001  # how long requests are read before other tasks get their turn
@@ -59,13 +60,16 @@ class DriverOptions(NamedTuple):
     nodes: type[NodeTable] = NodeTable
 
     def without_opens(self) -> DriverOptions:
-        """The options for keelfs/client/snapshot_calls.py. Locks and O_TRUNC need OPEN, so the kernel handles them. Listings
-        always bring attributes, which saves a LOOKUP for each file however late it is read."""
+        """Return the options for a mount without OPEN requests (keelfs/client/snapshot_calls.py).
+
+        Forwarded locks and atomic O_TRUNC need OPEN, so the kernel handles both itself. Listings always include attributes,
+        which saves a LOOKUP for each file, however much later it is read.
+        """
         needing_opens = int(InitFlag.POSIX_LOCKS | InitFlag.FLOCK_LOCKS | InitFlag.ATOMIC_O_TRUNC)
         return self._replace(wanted=self.wanted & ~needing_opens, adaptive_readdirplus=False, nodes=UncountedNodes)
 
     def for_buffer(self, buffer_bytes: int) -> DriverOptions:
-        """A larger buffer holds more requests. The protocol has 16 bits for their number."""
+        """Return the options with `max_background` raised to the number of WRITEs that fit in the buffer (at most 16 bits)."""
         return self._replace(max_background=min(max(self.max_background, buffer_bytes // MAX_WRITE_BYTES), 0xFFFF))
 
 
@@ -81,7 +85,7 @@ class Negotiated(NamedTuple):
 
     @property
     def drops_listings(self) -> bool:
-        """Whether the kernel surely drops a cached listing when OPENDIR tells it to (Linux 6.16)."""
+        """Whether the kernel reliably drops a cached listing when OPENDIR tells it to (Linux 6.16)."""
         return self.minor >= 44
 
 
@@ -91,8 +95,11 @@ def linux_version(release: str) -> tuple[int, ...]:
 
 
 def is_safe_without_opens(release: str) -> bool:
-    """Whether a kernel keeps an inode during its read-ahead although the file had no OPEN. Otherwise the mount deadlocks when
-    its own need for memory evicts that inode. Linux 6.18.3 has "fuse: fix readahead reclaim deadlock"."""
+    """Return whether this kernel release is safe for a mount without OPEN requests.
+
+    The kernel must hold a reference to an inode during read-ahead even if the file had no OPEN. Otherwise the mount deadlocks
+    when its own memory allocation evicts that inode. Linux 6.18.3 has "fuse: fix readahead reclaim deadlock".
+    """
     return not (6, 9) <= linux_version(release) < (6, 18, 3)
 
 
@@ -109,8 +116,8 @@ def negotiate(init: Init, options: DriverOptions) -> Negotiated:
         )
     if options.wanted & ~init.flags & InitFlag.ALLOW_IDMAP:
         raise ClientError("this kernel has no ID-mapped FUSE mounts; use Linux 6.12 or later, or remove the option idmap")
-    wanted = options.wanted | (InitFlag.READDIRPLUS_AUTO if options.adaptive_readdirplus else 0)
-    return Negotiated(min(init.minor, p.MINOR_NEWEST), init.flags & wanted, MAX_WRITE_BYTES)
+    wanted_flags = options.wanted | (InitFlag.READDIRPLUS_AUTO if options.adaptive_readdirplus else 0)
+    return Negotiated(min(init.minor, p.MINOR_NEWEST), init.flags & wanted_flags, MAX_WRITE_BYTES)
 
 
 def init_reply(init: Init, agreed: Negotiated, options: DriverOptions) -> bytes:

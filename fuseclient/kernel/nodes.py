@@ -3,8 +3,9 @@
 Every reply that gives the kernel an entry adds a reference; FORGET returns a number of them. The root is always referenced and
 never counted. Inode numbers here are the file system's own.
 
-The kernel evicts inodes only when its memory is short, and the mount needs memory for each. So beyond NODES_MAX it is asked to
-evict some. They are chosen at random: the oldest ones are just those that the next pass over a large tree needs first.
+The kernel evicts inodes only under memory pressure, and each of them also takes memory in the mount. So above NODES_MAX, the
+driver asks the kernel to evict some. They are chosen at random, because the oldest are exactly those that the next pass over a
+large tree needs first.
 """
 
 from __future__ import annotations
@@ -17,18 +18,20 @@ from keelfs.base.chance import CHANCE
 from keelfs.fuseclient.kernel.protocol import ROOT_ID
 
 NODES_MAX: Final = 1_500_000
-_PRUNED_EVERY: Final = 64  # one of so many inodes at a time
+_PRUNED_EVERY: Final = 64  # each pruning selects one in this many inodes
 
 
 class NodeTable:
+    """The kernel's reference count of each inode."""
+
     __slots__ = ("_counts", "_excess", "prune", "root")
     is_exact = True
 
     def __init__(self, root: int) -> None:
         self.root = root
         self._counts: dict[int, int] = {}
-        self._excess = 0  # references that a full table has got since the last pruning
-        self.prune: Callable[[list[int]], None] | None = None  # set by the driver, if the kernel can
+        self._excess = 0  # references added above NODES_MAX since the last pruning
+        self.prune: Callable[[list[int]], None] | None = None  # set by the driver, if the kernel supports pruning
 
     def __len__(self) -> int:
         return len(self._counts)
@@ -40,7 +43,7 @@ class NodeTable:
         return ino in self._counts or ino == self.root
 
     def ino(self, nodeid: int) -> int:
-        """The inode that the kernel means. Its numbers are the file system's own, except for the root's."""
+        """Convert a node id to an inode number. They are equal, except for the root."""
         return self.root if nodeid == ROOT_ID else nodeid
 
     def nodeid(self, ino: int) -> int:
@@ -55,12 +58,12 @@ class NodeTable:
 
     def add_all(self, inodes: Iterable[int]) -> None:
         counts = self._counts
-        root, before = self.root, len(counts)
+        root, old_count = self.root, len(counts)
         for ino in inodes:
             if ino != root:
                 counts[ino] = counts.get(ino, 0) + 1
         if len(counts) > NODES_MAX:
-            self._overflow(len(counts) - before)
+            self._overflow(len(counts) - old_count)
 
     def _overflow(self, added: int) -> None:
         """Prune four inodes for each new one, because the kernel keeps some."""
@@ -70,26 +73,26 @@ class NodeTable:
             self.prune(list(islice(self._counts, CHANCE.randrange(_PRUNED_EVERY), None, _PRUNED_EVERY)))
 
     def forget(self, forgotten: Iterable[tuple[int, int]]) -> list[int]:
-        """Take back (inode, references) pairs. Returns the inodes that the kernel no longer references.
+        """Subtract (inode, references) pairs. Returns the inodes that the kernel no longer references.
 
         The kernel may return more references than were counted, for example after a crash or a takeover. The inode is then
         dropped, so that it is not kept forever.
         """
         counts = self._counts
-        gone: list[int] = []
+        evicted: list[int] = []
         for ino, references in forgotten:
-            left = counts.get(ino, 0) - references
-            if left > 0:
-                counts[ino] = left
+            remaining = counts.get(ino, 0) - references
+            if remaining > 0:
+                counts[ino] = remaining
             elif counts.pop(ino, None) is not None:
-                gone.append(ino)
-        return gone
+                evicted.append(ino)
+        return evicted
 
     def clear(self) -> list[int]:
         """Drop all references of a mount that is gone, and return the inodes."""
-        gone = list(self._counts)
+        inodes = list(self._counts)
         self._counts.clear()
-        return gone
+        return inodes
 
 
 class UncountedNodes(NodeTable):

@@ -1,9 +1,9 @@
 """Invalidates the kernel's caches: KernelCache over /dev/fuse.
 
-To invalidate an entry, the kernel takes the lock of its directory; to drop an inode's pages, it waits for those under I/O. A
-request that waits for our answer may hold either. So threads write these notifications, and the event loop only queues them.
-Names have their own thread: an answer may have to wait for pages (see below) while its request holds the directory lock that
-the names' thread waits for.
+To invalidate a name, the kernel locks its directory. To drop an inode's pages, it waits for those under I/O. A request that
+waits for our answer may hold that lock or those pages, so writing these notifications on the event loop could deadlock.
+Instead, the loop queues them and threads write them. Names and pages have separate threads, because an answer may have to wait
+for a page drop (see below) while its request holds the directory lock that blocks the thread for names.
 
 Invalidating only the attributes of an inode waits for no request, and needs no thread. This matters when a file is opened after
 another mount has closed it: the kernel must not use the cached size, for which it does not ask again on open. All answers that
@@ -14,11 +14,11 @@ the end of the file would get these instead of what another mount has appended. 
 are dropped (`dropped`; the cases are in AFTER_PAGES in routes.py). If that takes too long, the attributes are sent in a way
 that the kernel does not cache them (`overtake`).
 
-Only a name that has changed is dropped, because that detaches the mounts on it. Others are expired (dentries.py). Where
-the kernel cannot be told, the acknowledgement waits until the names have expired by themselves. It never waits for the lock of
-a directory (gates.py).
+A name is dropped only if it has changed, because a drop detaches the mounts on it. Other names are expired (dentries.py). Where
+the kernel cannot be notified, the acknowledgement waits until the names have expired by themselves. It never waits for the lock
+of a directory (gates.py).
 
-Each inode or name is queued once, so what the kernel holds bounds the queues.
+Each inode or name is queued once, so the queues cannot outgrow the kernel's caches.
 """
 
 from __future__ import annotations
@@ -45,17 +45,17 @@ from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
 from keelfs.fuseclient.kernel.replies import inval_entry, inval_inode, inval_range, prune, store_nothing
 from keelfs.protos.lease_times import CACHED_S
 
-#: Of a driver that does not track the kernel's names. Further ones are left to expire.
+#: The most queued names if the driver does not track the kernel's names. Further names are left to expire.
 ENTRIES_MAX: Final = 65_536
 _JOIN_S: Final = 1.0
 _TRY_AGAIN_S: Final = 0.001
-_GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM, errno.EBADF))
+_DISCONNECTED_ERRNOS: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM, errno.EBADF))
 
 log = get_logger(__name__)
 
 
 class NotifyChannel(Protocol):
-    """Takes notifications to the kernel. Several threads use it."""
+    """Delivers notifications to the kernel. Several threads use it."""
 
     def send(self, message: bytes) -> None:
         """Write a notification to the kernel. Raises OSError."""
@@ -64,7 +64,10 @@ class NotifyChannel(Protocol):
 
 
 class DeviceChannel:
-    """Writes to its own copy of /dev/fuse: a thread may outlive the mount's, whose number could then belong to another file."""
+    """Writes notifications to a duplicate of the FUSE descriptor.
+
+    A thread may still be running after the mount has closed the original, whose number could then belong to another file.
+    """
 
     def __init__(self, fd: int) -> None:
         self._fd = os.dup(fd)
@@ -77,7 +80,7 @@ class DeviceChannel:
 
 
 class NameNotifier:
-    """The queue of notifications about names, and the thread that writes them. A blocked one delays those after it."""
+    """The queue of notifications about names, and the thread that writes them. A blocked write delays the rest."""
 
     def __init__(self, write: Callable[[bytes], bool]) -> None:
         self.queued: dict[Hashable, Iterable[bytes]] = {}  # the messages about a name, or about a directory's names
@@ -119,24 +122,26 @@ class NameNotifier:
             while self._write_queued():
                 pass
         finally:
+            # Release the remaining waiters. Nothing else would complete their futures once this thread has exited.
             with self.wake:
                 self._running = False  # messages queued from now on are not written
                 settling, self._settling = self._settling, []
             complete_threadsafe(settling)
 
     def _write_queued(self) -> bool:
-        """Wait for messages and write them. False: closed, or the mount is gone."""
+        """Wait for messages and write them. Returns False if the queue is closed or the mount is gone."""
         with self.wake:
             self.wake.wait_for(lambda: self._closed or self.queued or self._settling)
             if self._closed:
                 return False
+            # Take the waiters together with the messages. A later waiter may depend on messages that this batch lacks.
             settling, self._settling = self._settling, []
-            writing, self.queued = self.queued, {}
-        there = all(self._write(message) for messages in writing.values() for message in messages)
+            batch, self.queued = self.queued, {}
+        is_mounted = all(self._write(message) for messages in batch.values() for message in messages)
         with self.wake:
             self.busy = bool(self.queued)
         complete_threadsafe(settling)
-        return there
+        return is_mounted
 
 
 class KernelNotifier:
@@ -150,11 +155,13 @@ class KernelNotifier:
         self._flags = 0
         self._started = False
         self._closed = False
-        self._expired_s = 0.0  # when the outdated names of which the kernel was not told will have expired
+        self._expired_s = 0.0  # when all outdated names that got no notification will have expired
         self.pages = PageDrops(self._drop)  # contents of files, listings of directories
         self._ranges = PageDrops(self._write)  # with threads of its own, because those of `pages` may all be blocked
         self.names = NameNotifier(self._write)
-        self.former_names = NameNotifier(self._write)  # a lookup waits for these, and its lock may block the thread of `names`
+        # The former names of moved directories need their own thread. A lookup waits for them while it holds a directory lock,
+        # which may be blocking the thread of `names`.
+        self.former_names = NameNotifier(self._write)
         self.gates = Gates(self._names_settled, partial(self.invalidate_inode, data=False))
         self.ends = FileEnds(self.pages)
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
@@ -162,15 +169,18 @@ class KernelNotifier:
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
         self.names_being_dropped: list[Place] = []  # a thread may be writing a drop of each
         self.may_cache = True
-        self.old_acls: set[int] = set()  # inodes of the kernel whose changes the mount may have missed
+        self.old_acls: set[int] = set()  # inodes in the kernel's cache whose ACLs may have changed unnoticed
         self.has_inherited = False  # the kernel has inodes from an earlier worker, which `nodes` lacks
-        self._counting = threading.Lock()  # several threads update the counters
+        self._counter_lock = threading.Lock()  # several threads update the counters
         self.sent = 0  # messages written by the threads
-        self.unknown = 0
+        self.unknown = 0  # messages about something that the kernel had not cached
 
     def start(self, *, expires_names: bool) -> None:
-        """Start writing, beginning with the messages queued so far. `expires_names`: the kernel can expire a name without
-        dropping it (Linux 6.5). Otherwise names must expire within CACHED_S."""
+        """Start the threads, which first write the messages that are queued so far.
+
+        `expires_names` is whether the kernel can expire a name without dropping it (Linux 6.5). If it cannot, the driver must
+        give names a lifetime of at most CACHED_S.
+        """
         self._flags = p.EXPIRE_ONLY if expires_names else 0
         self._started = True
         self.pages.start()
@@ -179,13 +189,15 @@ class KernelNotifier:
         self.former_names.start()
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
+        # Mark the inode even if the kernel does not have it yet. A pending lookup may be about to return its old attributes.
         self.invalidated.mark(ino)
         if ino not in self._nodes:
             return
         nodeid = self._nodes.nodeid(ino)
         self.ends.changed(nodeid, old_size)
         if self._needs_invalidation(ino, data=data):
-            self._forget_attributes(nodeid, and_pages=data or not self._started)  # a drop of pages drops the attributes too
+            # Before `start`, nothing can be sent directly. Queue a page drop instead, which drops the attributes too.
+            self._invalidate_attributes(nodeid, and_pages=data or not self._started)
 
     def _needs_invalidation(self, ino: int, *, data: bool) -> bool:
         """Whether an invalidation must be sent. Always true unless the driver tracks the kernel's names and inodes."""
@@ -194,15 +206,20 @@ class KernelNotifier:
     def void_answers(self, ino: int) -> None:
         """Make the kernel ignore the inode's attributes in the answers to the lookups and GETATTRs that are under way."""
         self.invalidated.mark(ino)
-        self._forget_attributes(self._nodes.nodeid(ino))
+        self._invalidate_attributes(self._nodes.nodeid(ino))
 
-    def _forget_attributes(self, nodeid: int, *, and_pages: bool = False) -> None:
+    def _invalidate_attributes(self, nodeid: int, *, and_pages: bool = False) -> None:
+        """Invalidate an inode's attributes now. With `and_pages`, also queue a drop of its pages."""
+        # During a round of file_ends.py, an invalidation would make the kernel ignore the end of the file again. The page drop
+        # that follows the round takes its place.
         if self._started and not self._closed and not self.ends.is_deferred(nodeid):
             try:
                 self._channel.send(inval_inode(nodeid, data=False))
             except OSError as failure:  # if the mount is gone, the next read reports it
-                and_pages |= failure.errno == errno.ENOENT  # see `_drop`
-        # Only a drop that begins afterwards shows that the invalidation has overtaken a READ (file_ends.py).
+                # The kernel may be about to create the inode from an earlier answer. `_drop` retries until it has.
+                and_pages |= failure.errno == errno.ENOENT
+        # If the file may have shrunk, this invalidation may have overtaken a short READ. file_ends.py detects that only by a
+        # page drop that began afterwards and is blocked by the READ, so queue one.
         if and_pages or nodeid in self.ends.old_sizes:
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
 
@@ -219,11 +236,15 @@ class KernelNotifier:
         self._ranges.put(p.Notify.PRUNE, prune(inodes))
 
     def has_old_acls(self, ino: int) -> bool:
-        """Whether the kernel may have outdated ACLs of an inode. It keeps them without a lifetime, and drops them when it looks
-        up a name again or asks for attributes (fs/fuse/dir.c). So the inode gets no lifetimes until it has asked.
+        """Return whether the kernel may have outdated ACLs of an inode.
 
-        An invalidation would not do: the kernel would ignore the owner and the size in the answers that are under way."""
+        The kernel caches ACLs indefinitely, and drops them when it looks up a name again or asks for attributes
+        (fs/fuse/dir.c). So the answers about such an inode are not cacheable until the kernel has asked for its attributes.
+
+        Invalidating the inode is no alternative: the kernel would ignore the owner and the size in the answers in flight.
+        """
         if self.has_inherited and ino not in self._nodes:
+            # The kernel may have this inode from an earlier worker. Probe for it with a notification that has no effect.
             try:
                 self._channel.send(store_nothing(ino))
             except OSError as failure:  # newer kernels answer EINVAL for a directory that they have
@@ -233,13 +254,19 @@ class KernelNotifier:
         return ino in self.old_acls
 
     def changed_here(self, ino: int) -> None:
-        """Call this before an answer that changes a file and does not give its size. The kernel will ignore the end of the file
-        in the READs that are under way (file_ends.py)."""
+        """Record a change by this mount. Call this before an answer that changes a file but does not include its size.
+
+        After that answer, the kernel ignores the end of the file in the READs that are in flight (file_ends.py).
+        """
         if ino in self.ends.old_sizes:
             self.invalidated.mark(ino)
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
-        """Drop the pages of a write's refused part. The WRITE keeps only an incomplete page locked, which nobody can read."""
+        """Drop the pages into which the kernel has copied the refused part of a write.
+
+        Otherwise programs could read data that is not in the file. This returns when the drop has finished, or is blocked on
+        the one page that the WRITE keeps locked. That page is incomplete, so it cannot be read.
+        """
         self.changed_here(ino)
         key = (self._nodes.nodeid(ino), offset, length)
         if self._started and length > 0:
@@ -253,48 +280,62 @@ class KernelNotifier:
         self.gates.add(subject if isinstance(subject, int) else subject[0], is_first=is_first)
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
-        """Drop a name that has changed, with the mounts on it. An expiry would not last: a caller whose LOOKUP was just
-        answered renews the name when it wakes up."""
+        """Drop a name that has changed, which detaches the mounts on it.
+
+        Expiring the name would not be enough: a caller whose LOOKUP was just answered renews it when it wakes up.
+        """
         if self._dentries is None:
             self.expire_entry(parent, name)
-        elif self._directory_changes(parent) and self._dentries.remove(parent, name):
+        elif self._note_directory_change(parent) and self._dentries.remove(parent, name):
             self._put(self.names, (parent, name), self._drop_name(self._dentries, parent, name))
 
     async def drop_former_name(self, ino: int, place: Place, *, locked: int) -> bool:
-        """Drop the name that a moved directory had (dentries.py). This waits for at most CACHED_S, unless the name is in
-        the directory that the caller has `locked`. False: the drop may still be waiting."""
+        """Drop the former name of a moved directory (dentries.py), and wait up to CACHED_S for the kernel.
+
+        `locked` is the directory that the calling request has locked. Returns False if the drop may still be pending.
+        """
         if self._dentries is None or not self._dentries.remove_former(ino, place):
             return True
         self._put(self.former_names, place, self._drop_name(self._dentries, *place))
-        if place[0] == locked or (written := self.former_names.settled()) is None:
-            return place[0] != locked
+        if place[0] == locked:
+            # The drop needs the lock that this request holds, so it cannot finish before the request is answered.
+            return False
+        written = self.former_names.settled()
+        if written is None:
+            return True
         await asyncio.wait([written], timeout=CACHED_S)
         return written.done()
 
     def _drop_name(self, dentries: Dentries, parent: int, name: bytes) -> Iterator[bytes]:
-        """The messages that drop a name, for the thread to write. If the kernel has got the name anew, it is only expired,
-        because it may have mounts of its own. Before Linux 6.5, which cannot expire a name, it is dropped all the same.
+        """Yield the messages that drop a name. This generator runs in the thread that writes them.
 
-        A message waits for the lock of the directory, whose holder may be renaming another directory to this name. So the
-        expiry goes first, and the table decides after that wait. A later rename enters the table and then reads
-        `names_being_dropped`; this thread adds to that and then reads the table. So at least one of them sees the other."""
+        If the kernel has received the name again in the meantime, it is only expired, because it may have new mounts on it.
+        Before Linux 6.5, which cannot expire a name, it is dropped regardless.
+        """
         nodeid = self._nodes.nodeid(parent)
+        # Each message waits for the directory's lock, whose holder may be renaming another directory to this name. A drop would
+        # then detach that directory's mounts. So send the harmless expiry first, and consult the table after it.
         if self._flags:
             yield inval_entry(nodeid, name, self._flags)
+        # The order matters. A later rename adds its name to the table, and then reads `names_being_dropped`. This thread adds
+        # to that list, and then reads the table. So at least one of them sees the other.
         self.names_being_dropped.append((parent, name))
         if not self._flags or dentries.get(parent, name) is None:
             yield inval_entry(nodeid, name, 0)
         self.names_being_dropped.remove((parent, name))  # the thread has written the last message
 
     def expire_renamed(self, parent: int, name: bytes) -> None:
-        """Expire the new name of a rename whose old name may have changed before it. The kernel gives the new name the inode
-        and the lifetime that it had for the old one, and the notification about the old one then finds nothing."""
+        """Expire the new name after a rename whose old name may have been outdated.
+
+        The kernel moves its cached inode and lifetime to the new name. A notification about the old name then finds nothing,
+        and the outdated inode would stay cached under the new name.
+        """
         if self._flags:
             self._put(self.names, (parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
 
     def expire_entry(self, parent: int, name: bytes) -> None:
         """Expire a name that may not have changed."""
-        if not self._directory_changes(parent):
+        if not self._note_directory_change(parent):
             return
         if self._dentries is None and len(self.names.queued) >= ENTRIES_MAX:
             self._leave_to_expire()
@@ -305,7 +346,7 @@ class KernelNotifier:
         self.invalidated.mark_all()  # an answer under way may describe any of its entries
         if self._dentries is not None:  # the client invalidates only the inodes that it has cached itself
             self.old_acls.update(filter(self._nodes.__contains__, self._dentries.inodes_in(ino)))
-        if self._directory_changes(ino):
+        if self._note_directory_change(ino):
             self._expire_names(ino)
 
     def note_remote_change(self, ino: int) -> None:
@@ -321,18 +362,20 @@ class KernelNotifier:
         for directory in [self._nodes.root] if self._dentries is None else self._dentries.cached_directories():
             self._expire_names(directory)
 
-    def _directory_changes(self, ino: int) -> bool:
-        """Drop a directory's listing, and give its later names no lifetime. False: the kernel does not have the directory."""
+    def _note_directory_change(self, ino: int) -> bool:
+        """Drop a directory's cached listing, and mark it as contended. Returns False if the kernel does not have it."""
         if self._dentries is not None:
             self._dentries.contend(ino)
         if ino not in self._nodes:
             return False
-        if self._needs_invalidation(ino, data=True):  # the attributes go at once, because a gate's invalidation will be omitted
-            self._forget_attributes(self._nodes.nodeid(ino), and_pages=True)
+        if self._needs_invalidation(ino, data=True):
+            # Invalidate the attributes now, and not only with the queued drop. If the directory's gate closes, its own
+            # invalidation will be omitted as redundant, and the gate would have no effect on cached attributes.
+            self._invalidate_attributes(self._nodes.nodeid(ino), and_pages=True)
         return True
 
     def _expire_names(self, directory: int) -> None:
-        """Expire the names of a directory, most of which still exist."""
+        """Expire the names of a directory. Most of them still exist, so they must not be dropped with their mounts."""
         names = () if self._dentries is None else self._dentries.cached_names(directory)
         if names is not None and self._flags:
             # The thread encodes the messages as it writes them.
@@ -341,6 +384,7 @@ class KernelNotifier:
             self._leave_to_expire()
 
     def _leave_to_expire(self) -> None:
+        """Make `cleared` wait until the names that the kernel has now have expired by themselves."""
         self._expired_s = time.monotonic() + CACHED_S
 
     def allow_caching(self, allowed: bool) -> None:
@@ -351,10 +395,12 @@ class KernelNotifier:
         return self.pages.has(self._nodes.nodeid(ino))
 
     def overtake(self, ino: int) -> None:
-        """Call this before sending attributes of an inode. The kernel must not cache them while it still has old pages. It
-        ignores answers to requests that are older than an invalidation, so this sends an invalidation."""
+        """Make the kernel ignore the inode's attributes in the next answer if it still has old pages. Call this before sending.
+
+        This sends an invalidation, because the kernel ignores the answers to requests that began before one.
+        """
         if self.is_dropping(ino):
-            self._forget_attributes(self._nodes.nodeid(ino))
+            self._invalidate_attributes(self._nodes.nodeid(ino))
 
     def dropped(self, ino: int) -> asyncio.Future[None] | None:
         """A future that completes when the kernel has dropped the inode's pages; None if it already has."""
@@ -362,15 +408,20 @@ class KernelNotifier:
 
     def settled(self) -> Awaitable[None] | None:
         """An awaitable that completes when all invalidations so far are done; None if they are (see KernelCache)."""
-        waiting = self.pages.settled() + self._names_settled()
-        return _all(waiting) if waiting else None
+        futures = self.pages.settled() + self._names_settled()
+        return _wait_for_all(futures) if futures else None
 
     def _names_settled(self) -> list[asyncio.Future[None]]:
         return [written for queue in (self.names, self.former_names) if (written := queue.settled()) is not None]
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
-        """An awaitable that completes when the kernel shows no outdated name, nor page of these inodes; None if so now."""
-        names, expired_s = [] if self.gates.closed else self._names_settled(), self._expired_s
+        """Return an awaitable that completes when no outdated name, and no outdated page of these inodes, is visible.
+
+        Returns None if that is already the case.
+        """
+        # While any gate is closed, all queued names are behind closed gates (`Gates.add`), so they need no wait.
+        names = [] if self.gates.closed else self._names_settled()
+        expired_s = self._expired_s
         pages = {ino: drop for ino in inodes if (drop := self.dropped(ino)) is not None}
         return self._clear(names, expired_s, pages) if names or pages or expired_s > time.monotonic() else None
 
@@ -378,21 +429,30 @@ class KernelNotifier:
         """Wait until the pages are dropped, and the names are dropped or behind closed gates."""
         if names and self._dentries is None:  # this driver has no gates, and its names expire by themselves
             await asyncio.wait(names, timeout=CACHED_S)
-        elif names and (await asyncio.wait(names, timeout=CLOSE_AFTER_S))[1]:
-            self.gates.close()
-        if (left_s := expired_s - time.monotonic()) > 0:
-            await asyncio.sleep(left_s)
-        for ino, whole in pages.items():
-            if not whole.done():
-                await without_old_pages(whole, partial(self.blockers, ino), partial(self._drop_range, self._nodes.nodeid(ino)))
+        elif names:
+            _, blocked = await asyncio.wait(names, timeout=CLOSE_AFTER_S)
+            if blocked:
+                # The request that holds the directory's lock may be waiting for the very mount that waits for our
+                # acknowledgement. Waiting longer could deadlock, so hide the names instead.
+                self.gates.close()
+        if (remaining_s := expired_s - time.monotonic()) > 0:
+            await asyncio.sleep(remaining_s)
+        for ino, full_drop in pages.items():
+            if not full_drop.done():
+                await without_old_pages(
+                    full_drop, partial(self.blockers, ino), partial(self._drop_range, self._nodes.nodeid(ino))
+                )
 
     def _drop_range(self, nodeid: int, offset: int, length: int) -> asyncio.Future[None] | None:
+        """Start to drop the pages of a byte range. Returns a future for the drop, or None if it is done."""
         if self.ends.is_deferred(nodeid):
+            # No invalidation may be sent during a round of file_ends.py. Wait for the full drop that follows the round.
             return self.pages.dropped(nodeid)
         key = (nodeid, offset, length)
         self._ranges.put(key, inval_range(*key))
         dropped = self._ranges.dropped(key)
-        if nodeid in self.ends.old_sizes:  # this overtakes READs too, which only a later drop of all pages shows
+        if nodeid in self.ends.old_sizes:
+            # Dropping a range overtakes short READs too. file_ends.py detects that only by a full drop that begins later.
             self._ranges.wait_until_begun(key, even_if_queued=True)
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
         return dropped
@@ -406,30 +466,33 @@ class KernelNotifier:
         self._ranges.close()
         self.names.close()
         self.former_names.close()
-        made = (*self.pages.threads, *self._ranges.threads, self.names.thread, self.former_names.thread)
-        threads = [thread for thread in made if thread.ident is not None]
-        until = time.monotonic() + _JOIN_S
+        all_threads = (*self.pages.threads, *self._ranges.threads, self.names.thread, self.former_names.thread)
+        threads = [thread for thread in all_threads if thread.ident is not None]
+        deadline_s = time.monotonic() + _JOIN_S
         for thread in threads:
-            thread.join(max(0, until - time.monotonic()))
+            thread.join(max(0, deadline_s - time.monotonic()))
         if any(thread.is_alive() for thread in threads):
             log.warning("a notification to the kernel is still held up; its thread ends with the mount")
             return
         self._channel.close()
 
     def _drop(self, message: bytes) -> bool:
-        """Write the invalidation of an inode. If the kernel does not find an inode that it was sent, it has not processed that
-        answer yet, or its FORGET is on the way. So repeat the message until one of the two has happened."""
+        """Write the invalidation of an inode, and retry for up to CACHED_S while the kernel does not find the inode.
+
+        If the kernel lacks an inode that it was sent, either its FORGET is on the way, or it has not processed that answer yet.
+        In the second case, giving up would let it cache the outdated attributes in the answer.
+        """
         nodeid = p.NOTIFY_INVAL_INODE_OUT.unpack_from(message, p.OUT_HEADER_BYTES)[0]
         until_s = time.monotonic() + CACHED_S
         return self._write(message, lambda: self._nodes.is_exact and nodeid in self._nodes and time.monotonic() < until_s)
 
     def _write(self, message: bytes, is_expected: Callable[[], bool] = lambda: False) -> bool:
-        """Write a message, and again while the kernel lacks its subject and `is_expected`. False: the mount is gone."""
+        """Write a notification, retrying on ENOENT while `is_expected()` holds. Returns False if the mount is gone."""
         while not self._closed:
             try:
                 self._channel.send(message)
             except OSError as failure:
-                if failure.errno in _GONE:
+                if failure.errno in _DISCONNECTED_ERRNOS:
                     return False
                 if failure.errno != errno.ENOENT:
                     log.warning("the kernel refused a notification: %s", failure)
@@ -437,14 +500,14 @@ class KernelNotifier:
                     time.sleep(_TRY_AGAIN_S)
                     continue
                 else:  # not in the kernel's cache, which is what we want
-                    with self._counting:
+                    with self._counter_lock:
                         self.unknown += 1
             else:
-                with self._counting:
+                with self._counter_lock:
                     self.sent += 1
             return True
         return False
 
 
-async def _all(waiting: list[asyncio.Future[None]]) -> None:
-    await asyncio.wait(waiting)
+async def _wait_for_all(futures: list[asyncio.Future[None]]) -> None:
+    await asyncio.wait(futures)

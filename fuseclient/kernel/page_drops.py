@@ -18,10 +18,10 @@ from keelfs.fuseclient.kernel.callers import state_in
 
 THREADS_MAX: Final = 16
 _BEGIN_MAX_S: Final = 1.0
-_LOOK_AGAIN_S: Final = 0.0002
+_POLL_S: Final = 0.0002
 
 
-class Order(NamedTuple):
+class PageDrop(NamedTuple):
     """A notification for one inode, and the futures that wait for it."""
 
     message: bytes
@@ -29,88 +29,99 @@ class Order(NamedTuple):
 
 
 class PageDrops:
-    """Drops pages in threads; an inode has at most one queued and one running order. `write` returns False once unmounted."""
+    """Drops pages in threads. Each key has at most one queued and one running drop.
+
+    `write` sends a notification, and returns False once the mount is gone.
+    """
 
     def __init__(self, write: Callable[[bytes], bool]) -> None:
         self.busy = False  # something is queued or being written
         self.threads: list[threading.Thread] = []
         self._write = write
-        self._queued: dict[Hashable, Order] = {}  # by node id, or by node id and range
-        self._writing: dict[Hashable, Order] = {}
-        self._writers: dict[Hashable, int] = {}  # the threads of `_writing`
+        self._queued: dict[Hashable, PageDrop] = {}  # by node id, or by node id and range
+        self._writing: dict[Hashable, PageDrop] = {}
+        self._writers: dict[Hashable, int] = {}  # the native ID of the thread that writes each running drop
         self._deferred: set[Hashable] = set()
         self._changed = threading.Condition()  # held only briefly, never during a write
         self._idle = 0
         self._running = False
 
     def start(self) -> None:
-        """Start the threads. They begin with the orders that were queued before."""
+        """Start the threads. They begin with the drops that were queued before."""
         with self._changed:
             self._running = True
             for _ in range(max(1, len(self._queued))):
-                self._call_thread()
+                self._wake_thread()
 
     def put(self, key: Hashable, message: bytes) -> None:
+        """Queue a drop, unless one with this key is already queued."""
         with self._changed:
             self.busy = True
+            # A running drop cannot replace this one, because it may already have passed the pages that are now stale.
             if key not in self._queued:
-                self._queued[key] = Order(message, [])
+                self._queued[key] = PageDrop(message, [])
                 if key not in self._writing:  # otherwise the thread that is writing takes this one next
-                    self._call_thread()
+                    self._wake_thread()
 
     def has(self, key: Hashable) -> bool:
         with self._changed:
             return self._running and (key in self._queued or key in self._writing)
 
     def defer(self, key: Hashable, message: bytes) -> None:
-        """Queue an order that does not begin until `resume`. Those who wait for an earlier order wait for this one instead."""
+        """Queue a drop that does not begin until `resume`. The waiters of a running drop wait for this one instead."""
         with self._changed:
             self.busy = True
             self._deferred.add(key)
-            order = self._queued.setdefault(key, Order(message, []))
+            drop = self._queued.setdefault(key, PageDrop(message, []))
             if (earlier := self._writing.get(key)) is not None:
-                order.waiting.extend(earlier.waiting)
+                drop.waiting.extend(earlier.waiting)
                 earlier.waiting.clear()
 
     def resume(self, key: Hashable) -> None:
         with self._changed:
             self._deferred.remove(key)
             if key not in self._writing:
-                self._call_thread()
+                self._wake_thread()
 
     def wait_until_begun(self, key: Hashable, *, even_if_queued: bool = False) -> None:
-        """Block until the order that is being written has ended, or waits in the kernel for a page. By then, the kernel has
-        invalidated the attributes and dropped the pages before that one. The thread only has to get a CPU for that."""
+        """Block until the running drop has finished, or is waiting in the kernel for a locked page.
+
+        By then, the kernel has invalidated the attributes and dropped the pages before that one. The wait is short, because the
+        thread only needs to be scheduled. With `even_if_queued`, also wait for a drop that has not started yet.
+        """
         until_s = time.monotonic() + _BEGIN_MAX_S
         while time.monotonic() < until_s:
             with self._changed:
-                thread, is_queued = self._writers.get(key), even_if_queued and key in self._queued
+                thread = self._writers.get(key)
+                is_queued = even_if_queued and key in self._queued
+            # State D is the uninterruptible wait for a page. The state is empty if it cannot be read.
             if not is_queued and (thread is None or state_in(Path(f"/proc/self/task/{thread}/status")) in ("D", "")):
                 return
-            time.sleep(_LOOK_AGAIN_S)
+            time.sleep(_POLL_S)
 
     def dropped(self, key: Hashable) -> asyncio.Future[None] | None:
         """A future that completes when the kernel has dropped the inode's current pages; None if no drop is pending."""
         with self._changed:
-            order = self._queued.get(key) or self._writing.get(key)
-            return _wait(order) if order is not None and self._running else None
+            # Prefer the queued drop. The running one may have begun before the latest change.
+            drop = self._queued.get(key) or self._writing.get(key)
+            return _add_waiter(drop) if drop is not None and self._running else None
 
     def settled(self) -> list[asyncio.Future[None]]:
         """A future for each pending drop, of any inode."""
         with self._changed:
-            return [_wait(order) for order in (*self._queued.values(), *self._writing.values())] if self._running else []
+            return [_add_waiter(drop) for drop in (*self._queued.values(), *self._writing.values())] if self._running else []
 
     def close(self) -> None:
         """Stop the threads and complete all futures. A thread that is blocked in the kernel ends with the mount."""
         with self._changed:
             self._running = False
-            left = [*self._queued.values(), *self._writing.values()]
+            unfinished = [*self._queued.values(), *self._writing.values()]
             self._changed.notify_all()
-        for order in left:
-            complete_threadsafe(order.waiting)
+        for drop in unfinished:
+            complete_threadsafe(drop.waiting)
 
-    def _call_thread(self) -> None:
-        """Wake an idle thread for the new order, or start one."""
+    def _wake_thread(self) -> None:
+        """Wake an idle thread for the new drop, or start one."""
         if self._idle:
             self._idle -= 1
             self._changed.notify()
@@ -120,44 +131,44 @@ class PageDrops:
             thread.start()
 
     def _run(self) -> None:
-        while (taken := self._take()) is not None:
-            key, order = taken
-            there = self._write(order.message)
+        while (next_drop := self._take()) is not None:
+            key, drop = next_drop
+            is_mounted = self._write(drop.message)
             with self._changed:
                 del self._writing[key], self._writers[key]
                 self.busy = bool(self._queued or self._writing)
-            complete_threadsafe(order.waiting)
-            if not there:
+            complete_threadsafe(drop.waiting)
+            if not is_mounted:
                 self.close()
                 return
 
-    def _take(self) -> tuple[Hashable, Order] | None:
-        """Wait for the next order; None after `close`."""
+    def _take(self) -> tuple[Hashable, PageDrop] | None:
+        """Wait for a drop that may begin, and mark it as running. Returns None after `close`."""
         with self._changed:
             while self._running:
-                key = next((one for one in self._queued if one not in self._writing and one not in self._deferred), None)
+                key = next((key for key in self._queued if key not in self._writing and key not in self._deferred), None)
                 if key is not None:
-                    order = self._writing[key] = self._queued.pop(key)
+                    drop = self._writing[key] = self._queued.pop(key)
                     self._writers[key] = threading.get_native_id()
-                    return key, order
+                    return key, drop
                 self._idle += 1
                 self._changed.wait()
             return None
 
 
-def _wait(order: Order) -> asyncio.Future[None]:
+def _add_waiter(drop: PageDrop) -> asyncio.Future[None]:
     future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    order.waiting.append(future)
+    drop.waiting.append(future)
     return future
 
 
 def complete_threadsafe(waiting: Iterable[asyncio.Future[None]]) -> None:
-    """Complete the futures from another thread than the event loop's."""
+    """Complete the futures from outside the event loop's thread."""
     for future in waiting:
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            future.get_loop().call_soon_threadsafe(_done, future)
+            future.get_loop().call_soon_threadsafe(_complete, future)
 
 
-def _done(future: asyncio.Future[None]) -> None:
+def _complete(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)

@@ -11,8 +11,11 @@ from __future__ import annotations
 
 
 class Programs:
-    """Set-id programs that are being started, by thread. Threads in process namespaces that we cannot see all have the number
-    0. Programs started by them count as starting until the file is closed."""
+    """Tracks the set-id programs that are being started, by thread.
+
+    All threads outside our PID namespace have the ID 0, and cannot be told apart. Their programs therefore count as starting
+    until the file is closed.
+    """
 
     __slots__ = ("_by_handle", "_starting")
 
@@ -35,7 +38,7 @@ class Programs:
                 del self._starting[key]
 
     def decides(self, ino: int, pid: int) -> bool:
-        """Whether this GETATTR may be the check that decides about the credentials."""
+        """Whether this GETATTR may be the check that determines the credentials. True only once, unless `pid` is 0."""
         key = (ino, pid)
         if pid == 0:
             return key in self._starting

@@ -17,7 +17,7 @@ MINOR_OLDEST: Final = 31
 MINOR_PRUNE: Final = 45
 MINOR_NEWEST: Final = 45
 ROOT_ID: Final = 1
-UNIQUE_RESEND: Final = 1 << 63  # in the number of a request that the kernel sends again
+UNIQUE_RESEND: Final = 1 << 63  # set in the number of a request that the kernel sends again
 
 
 class Opcode(enum.IntEnum):

@@ -45,7 +45,7 @@ class ReaddirPlusReply(NamedTuple):
 
 
 def split_seconds(seconds: float) -> tuple[int, int]:
-    """Seconds and nanoseconds; 0 for a negative time."""
+    """Split a duration into whole seconds and nanoseconds. A negative duration becomes 0."""
     nanoseconds = max(0, round(seconds * 1_000_000_000))
     return divmod(nanoseconds, 1_000_000_000)
 
@@ -82,17 +82,17 @@ def written(unique: int, size: int) -> bytes:
     return body(unique, p.WRITE_OUT.pack(size))
 
 
-def lock(unique: int, found: LockRange) -> bytes:
-    return body(unique, p.LK_OUT.pack(found.first, found.last, found.type, found.pid))
+def lock(unique: int, lock_range: LockRange) -> bytes:
+    return body(unique, p.LK_OUT.pack(lock_range.first, lock_range.last, lock_range.type, lock_range.pid))
 
 
 def copied(unique: int, size: int) -> bytes:
-    """The reply to COPY_FILE_RANGE_64. Its predecessor is answered like a write."""
+    """The reply to COPY_FILE_RANGE_64. Plain COPY_FILE_RANGE is answered like a write."""
     return body(unique, p.COPY_FILE_RANGE_OUT.pack(size))
 
 
 def length(unique: int, size: int) -> bytes:
-    """The length of an attribute."""
+    """The reply to a GETXATTR or LISTXATTR that asks only for the length."""
     return body(unique, p.GETXATTR_OUT.pack(size))
 
 
@@ -100,9 +100,16 @@ def position(unique: int, offset: int) -> bytes:
     return body(unique, p.LSEEK_OUT.pack(offset))
 
 
-def statfs(unique: int, s: StatFs) -> bytes:
+def statfs(unique: int, usage: StatFs) -> bytes:
     packed = p.STATFS_OUT.pack(
-        s.blocks, s.blocks_free, s.blocks_free, s.files, s.files_free, s.block_bytes, s.name_max, s.block_bytes
+        usage.blocks,
+        usage.blocks_free,
+        usage.blocks_free,
+        usage.files,
+        usage.files_free,
+        usage.block_bytes,
+        usage.name_max,
+        usage.block_bytes,
     )
     return body(unique, packed)
 
@@ -110,11 +117,11 @@ def statfs(unique: int, s: StatFs) -> bytes:
 def directory(items: Sequence[DirItem], size_max: int, ino_mask: int = -1) -> bytes:
     """The body of a READDIR reply, with as many entries as fit. `ino_mask`: the bits of inode numbers that programs see."""
     pieces: list[bytes] = []
-    left = size_max
+    free_bytes = size_max
     for name, ino, kind, cookie, _ in items:
         padding = _PADDING[len(name) & 7]
-        left -= 24 + len(name) + len(padding)
-        if left < 0:
+        free_bytes -= 24 + len(name) + len(padding)
+        if free_bytes < 0:
             break
         pieces.append(_DIRENT(ino & ino_mask, cookie, len(name), kind) + name + padding)
     return b"".join(pieces)
@@ -138,9 +145,9 @@ def _open_flags(file: Opened) -> int:
 _TYPE_AT = 61
 _DIRECTORY = 0x40
 _GENERATION = slice(112, 120)
-#: The flag of attributes that only stand in for those of an attached volume (client/junctions/routing.py).
+#: The offset and the bit of the flag that marks placeholder attributes of an attached volume (client/junctions/routing.py).
 _JUNCTION_AT, _JUNCTION = 127, JUNCTION >> 24
-#: The values of that byte for regular files with set-id bits.
+#: The values of the byte at _TYPE_AT for regular files with set-id bits.
 _SET_ID = frozenset((stat.S_IFREG | bits) >> 8 for bits in range(0, 0o10000, 0o400) if bits & (stat.S_ISUID | stat.S_ISGID))
 
 
@@ -155,13 +162,16 @@ def is_set_id(attr: Attr) -> bool:
 
 
 def identity_of(attr: Attr) -> int:
-    """The generation and the type. The kernel compares them and the node id to tell whether a name still has its inode."""
+    """Return an inode's generation and file type as one number, with the type in the lowest four bits.
+
+    The kernel compares both, and the node id, to decide whether a name still refers to the same inode.
+    """
     kind = attr.raw[_TYPE_AT] >> 4
     return attr.data_version << 4 | kind if kind == _DIRECTORY >> 4 else kind
 
 
 def same_entry(unique: int, nodeid: int, identity: int) -> bytes:
-    """The reply that lets the kernel keep a name, without a lifetime. Its attributes have only the type."""
+    """An uncacheable LOOKUP reply that lets the kernel keep a name. Its attributes are zero except for the file type."""
     attr = bytearray(p.FUSE_ATTR.size)
     attr[_TYPE_AT] = (identity & 0xF) << 4
     return body(unique, p.ENTRY_OUT_HEAD.pack(nodeid, identity >> 4, 0, 0, 0, 0) + attr)
@@ -186,7 +196,7 @@ class Replies:
         self, *, entry_ttl_s: float, attr_ttl_s: float, negative_ttl_s: float = 0.0, live_numbers: bool = False
     ) -> None:
         self.ino_mask = (1 << INO_BITS) - 1 if live_numbers else -1
-        self._shown: Callable[[bytes], bytes] = _with_live_number if live_numbers else itemgetter(slice(88))
+        self._fuse_attr: Callable[[bytes], bytes] = _with_live_number if live_numbers else itemgetter(slice(88))
         self.entry_ttl_s = entry_ttl_s
         (entry, entry_nsec), (attr, attr_nsec), (negative, negative_nsec) = map(
             split_seconds, (entry_ttl_s, attr_ttl_s, negative_ttl_s)
@@ -200,12 +210,12 @@ class Replies:
         self._attr_head: bytes = p.ATTR_OUT_HEAD.pack(attr, attr_nsec)
         self._statx_head: bytes = p.STATX_OUT_HEAD.pack(attr, attr_nsec)
         self._negative_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, negative, 0, negative_nsec, 0)[8:] + bytes(p.FUSE_ATTR.size)
-        self._remembers_absence = bool(negative or negative_nsec)
+        self._caches_absence = bool(negative or negative_nsec)
         self.set_id: set[int] = set()
 
     def entry(self, unique: int, nodeid: int, attr: Attr) -> bytes:
         raw = attr.raw
-        return _ENTRY_START(_ENTRY_BYTES, 0, unique, nodeid) + self._rest(raw) + self._shown(raw)
+        return _ENTRY_START(_ENTRY_BYTES, 0, unique, nodeid) + self._rest(raw) + self._fuse_attr(raw)
 
     def _rest(self, raw: bytes) -> bytes:
         """The part of an entry between its node id and its attributes."""
@@ -218,8 +228,8 @@ class Replies:
         return self._entry_rest
 
     def absent(self, unique: int) -> bytes:
-        """The reply for a name that does not exist. The kernel may cache it if absence is remembered."""
-        if not self._remembers_absence:
+        """The reply for a name that does not exist: a negative entry if `negative_ttl_s` is set, and otherwise ENOENT."""
+        if not self._caches_absence:
             return error(unique, errno.ENOENT)
         return _ENTRY_START(_ENTRY_BYTES, 0, unique, 0) + self._negative_rest
 
@@ -227,8 +237,8 @@ class Replies:
         raw = attr.raw
         if raw[_TYPE_AT] in _SET_ID:
             self.set_id.add(attr.ino)
-            return _HEADER(_ATTR_BYTES, 0, unique) + bytes(p.ATTR_OUT_HEAD.size) + self._shown(raw)
-        return _HEADER(_ATTR_BYTES, 0, unique) + self._attr_head + self._shown(raw)
+            return _HEADER(_ATTR_BYTES, 0, unique) + bytes(p.ATTR_OUT_HEAD.size) + self._fuse_attr(raw)
+        return _HEADER(_ATTR_BYTES, 0, unique) + self._attr_head + self._fuse_attr(raw)
 
     def statx(self, unique: int, attr: Attr) -> bytes:
         """The reply to STATX. Linux 7.3 and older use only the basic attributes and btime, and drop the inode flags."""
@@ -236,16 +246,19 @@ class Replies:
         btime, btime_nsec = divmod(f.btime_ns, 1_000_000_000)
         times = (f.atime_s, f.atime_nsec, btime, btime_nsec, f.ctime_s, f.ctime_nsec, f.mtime_s, f.mtime_nsec)
         device = (f.rdev >> 8 & 0xFFF, f.rdev & 0xFF | f.rdev >> 12 & 0xFFF00)
-        who, flags = (f.nlink, f.uid, f.gid, f.mode & 0xFFFF), inode_flags_of(attr) & _STATX_FLAGS
+        flags = inode_flags_of(attr) & _STATX_FLAGS
+        basics = (f.nlink, f.uid, f.gid, f.mode & 0xFFFF)
         ino = f.ino & self.ino_mask
-        packed = p.STATX.pack(_STATX_MASK, f.blksize, flags, *who, ino, f.size, f.blocks, _STATX_FLAGS, *times, *device, 0, 0)
+        packed = p.STATX.pack(
+            _STATX_MASK, f.blksize, flags, *basics, ino, f.size, f.blocks, _STATX_FLAGS, *times, *device, 0, 0
+        )
         if is_set_id(attr):
             self.set_id.add(f.ino)
             return body(unique, bytes(p.STATX_OUT_HEAD.size) + packed)
         return body(unique, self._statx_head + packed)
 
     def created(self, unique: int, nodeid: int, attr: Attr, file: Opened) -> bytes:
-        entry = _ENTRY_START(_CREATE_BYTES, 0, unique, nodeid) + self._rest(attr.raw) + self._shown(attr.raw)
+        entry = _ENTRY_START(_CREATE_BYTES, 0, unique, nodeid) + self._rest(attr.raw) + self._fuse_attr(attr.raw)
         return entry + _OPEN(file.fh, _open_flags(file), file.backing)
 
     def directory_plus(self, items: Sequence[DirItem], size_max: int) -> ReaddirPlusReply:
@@ -255,29 +268,29 @@ class Replies:
         """
         pieces: list[bytes] = []
         referenced: list[tuple[bytes, Attr]] = []
-        left = size_max
+        free_bytes = size_max
         for name, ino, kind, cookie, attr in items:
             padding = _PADDING[len(name) & 7]
-            left -= 152 + len(name) + len(padding)
-            if left < 0:
+            free_bytes -= 152 + len(name) + len(padding)
+            if free_bytes < 0:
                 break
             dirent = _DIRENT(ino & self.ino_mask, cookie, len(name), kind) + name + padding
             if attr is None or name in _DOTS:
                 pieces.append(_NO_ENTRY + dirent)
             else:
                 raw = attr.raw
-                pieces.append(raw[:8] + self._rest(raw) + self._shown(raw) + dirent)
+                pieces.append(raw[:8] + self._rest(raw) + self._fuse_attr(raw) + dirent)
                 referenced.append((name, attr))
         return ReaddirPlusReply(b"".join(pieces), referenced)
 
 
 def inval_inode(nodeid: int, *, data: bool) -> bytes:
-    """Invalidates an inode's attributes, and with `data` all pages. To the kernel, a negative offset means attributes only."""
+    """Encode an invalidation of an inode's attributes and, with `data`, all its pages. Offset -1 means no pages."""
     return inval_range(nodeid, 0 if data else -1, 0)
 
 
 def inval_range(nodeid: int, offset: int, length: int) -> bytes:
-    """Invalidates an inode's attributes, and the pages of a range of bytes. A length of 0 means up to the end."""
+    """Encode an invalidation of an inode's attributes and a byte range of its pages. Length 0 means up to the end."""
     return _notification(p.Notify.INVAL_INODE, p.NOTIFY_INVAL_INODE_OUT.pack(nodeid, offset, length))
 
 

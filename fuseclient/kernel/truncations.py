@@ -1,9 +1,10 @@
 """Refuses the truncations that no program has asked for.
 
-When a direct write past the cached size fails, the kernel truncates the file to that size, which cuts off what other mounts
-have appended. The request looks like ftruncate(2), so the caller's system call decides.
-If the call is unknown, the first truncation after a failed write is refused: the kernel ignores the error, and a
-program can try again. One mark is enough, because the kernel locks the inode from such a write until its truncation.
+When a direct write past the cached size fails, the kernel truncates the file to that size, which would cut off what other
+mounts have appended. The request is identical to that of ftruncate(2), so the driver checks which system call the caller is in.
+
+If that is unknown, the first truncation after a failed write is refused: the kernel ignores the error, and a program can try
+again. One mark per handle is enough, because the kernel keeps the inode locked from such a write until its truncation.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from keelfs.fuseclient.kernel.callers import wants_truncation
 
 
 class Truncations:
-    """For the open files of one mount. `marks` are a predecessor's."""
+    """Marks the file handles of one mount on which a direct write has failed. `marks` are inherited from an earlier worker."""
 
     def __init__(self, marks: Iterable[bytes] = ()) -> None:
         self._marks = set(marks)
 
     def _save(self, mark: bytes, is_set: bool) -> None:
-        """Record a change for a successor, if the mount can have one."""
+        """Save or remove a mark for the next worker. Only a mount with takeover overrides this."""
 
     def write_failed(self, ino: int, fh: int) -> None:
         """Mark a handle after a failed or short write that may have been direct."""
@@ -37,11 +38,12 @@ class Truncations:
 
     async def check(self, ino: int, fh: int, pid: int) -> None:
         """Raise FsError if a truncation through this handle seems to be the kernel's own."""
-        is_wanted = await wants_truncation(pid)
-        if is_wanted is None:
-            is_wanted = _mark(ino, fh) not in self._marks
+        is_from_program = await wants_truncation(pid)
+        if is_from_program is None:
+            is_from_program = _mark(ino, fh) not in self._marks
+        # Clear the mark in any case, so that a program whose ftruncate(2) is refused by mistake succeeds when it retries.
         self.forget(ino, fh)
-        if not is_wanted:
+        if not is_from_program:
             raise FsError(errno.EINTR)
 
 

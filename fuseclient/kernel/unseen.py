@@ -1,8 +1,8 @@
 """Cleans up after an operation whose caller was killed before it completed.
 
-The kernel has got an error, so it does not know whether the change was made, and it has released the directory's lock. When the
-operation completes, the kernel's cached names and attributes of the files concerned are invalidated, and a file that was opened
-is closed.
+The request was answered with an error, so the kernel does not know whether the change was made, and has released the
+directory's lock. When the operation completes, the kernel's cached names and attributes of the affected files are invalidated,
+and any file that the operation opened is closed.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ _CLOSE: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
 }
 
 
-def _named(port: RouteContext, ino: int, r: codec.Named | codec.Create | codec.Mkdir) -> None:
-    port.notifier.expire_entry(ino, r.name)
+def _named(ctx: RouteContext, ino: int, r: codec.Named | codec.Create | codec.Mkdir) -> None:
+    ctx.notifier.expire_entry(ino, r.name)
 
 
-def _renamed(port: RouteContext, ino: int, r: codec.Rename) -> None:
-    port.notifier.expire_entry(ino, r.name)
-    port.notifier.expire_entry(port.nodes.ino(r.newdir), r.newname)
+def _renamed(ctx: RouteContext, ino: int, r: codec.Rename) -> None:
+    ctx.notifier.expire_entry(ino, r.name)
+    ctx.notifier.expire_entry(ctx.nodes.ino(r.newdir), r.newname)
 
 
-def _linked(port: RouteContext, ino: int, r: codec.Link) -> None:
-    port.notifier.expire_entry(ino, r.name)
-    port.notifier.invalidate_inode(port.nodes.ino(r.oldnodeid), data=False)
+def _linked(ctx: RouteContext, ino: int, r: codec.Link) -> None:
+    ctx.notifier.expire_entry(ino, r.name)
+    ctx.notifier.invalidate_inode(ctx.nodes.ino(r.oldnodeid), data=False)
 
 
-def _changed(port: RouteContext, ino: int, r: object) -> None:
-    port.notifier.invalidate_inode(ino, data=True)
+def _changed(ctx: RouteContext, ino: int, r: object) -> None:
+    ctx.notifier.invalidate_inode(ino, data=True)
 
 
-def _copied(port: RouteContext, ino: int, r: codec.CopyFileRange) -> None:
-    port.notifier.invalidate_inode(port.nodes.ino(r.nodeid_out), data=True)
+def _copied(ctx: RouteContext, ino: int, r: codec.CopyFileRange) -> None:
+    ctx.notifier.invalidate_inode(ctx.nodes.ino(r.nodeid_out), data=True)
 
 
-_FORGET: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
+_INVALIDATE: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
     Opcode.SYMLINK: _named,
     Opcode.MKNOD: _named,
     Opcode.MKDIR: _named,
@@ -72,27 +72,27 @@ _FORGET: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
 }
 
 
-def succeeded(port: RouteContext, opcode: int, ino: int, value: Any) -> None:
+def succeeded(ctx: RouteContext, opcode: int, ino: int, value: Any) -> None:
     """Close what the operation opened: the kernel never got the handle."""
     close = _CLOSE.get(opcode)
     if close is not None:
-        close(port, ino, value)
+        close(ctx, ino, value)
 
 
-def ended(port: RouteContext, opcode: int, ino: int, request: Any) -> None:
+def ended(ctx: RouteContext, opcode: int, ino: int, request: Any) -> None:
     """Invalidate what the kernel has cached, also after a failure: the change may have been made all the same."""
-    forget = _FORGET.get(opcode)
-    if forget is not None:
-        forget(port, ino, request)
+    invalidate = _INVALIDATE.get(opcode)
+    if invalidate is not None:
+        invalidate(ctx, ino, request)
 
 
-def completed(left: Pending) -> None:
+def completed(abandoned: Pending) -> None:
     """Clean up after an operation whose caller was released with EINTR. Failures are only logged."""
-    future, route, ino, request, _, port, *_ = left
+    future, route, ino, request, _, ctx, *_ = abandoned
     try:
-        succeeded(port, route.opcode, ino, future.result())
+        succeeded(ctx, route.opcode, ino, future.result())
     except (asyncio.CancelledError, FsError) as failure:
         log.debug("%s failed after its caller was interrupted: %s", route.opcode.name, failure)
     except Exception:
         log.exception("%s failed after its caller was interrupted", route.opcode.name)
-    ended(port, route.opcode, ino, request)
+    ended(ctx, route.opcode, ino, request)

@@ -1,12 +1,12 @@
-"""The requests whose results are awaited, and when their callers need wait no longer.
+"""Tracks pending requests, and releases their callers when these are killed or have exited.
 
 A caller that is killed while it waits gets EINTR, and the operation continues without it. A change has CHANGE_GRACE_S to
 complete first, since the kernel keeps the directory locked until it is answered. unseen.py cleans up when it completes later.
-Other signals do not end a wait (callers.py says why), except that for a lock: it is cancelled, and ends with EINTR or with the
+Other signals do not end a wait (callers.py says why), except a lock wait, which is cancelled, and ends with EINTR or with the
 lock. Other operations are cancelled only when serving ends.
 
 A program that has exited cannot be killed any more, but its last close may still wait for data to be stored. It is released
-when the metadata service has been away for EXIT_GRACE_S, or within two seconds if a signal ended it. The kernel sends no
+when the metadata service has been offline for EXIT_GRACE_S, or within two seconds if a signal ended it. The kernel sends no
 INTERRUPT for direct I/O either, so the same timer also releases its killed callers.
 """
 
@@ -30,15 +30,19 @@ from keelfs.fuseclient.kernel.routes import OnSignal, Route, RouteContext
 
 CHANGE_GRACE_S: Final = 2.0
 EXIT_GRACE_S: Final = 5.0
-_LOOK_AGAIN_S: Final = 0.25
-_LOOK_FOR_EXITS_S: Final = 1.0
+_POLL_S: Final = 0.25
+_EXIT_POLL_S: Final = 1.0
+# The requests for which the kernel may send no INTERRUPT: the last close of an exiting program, and direct I/O.
 UNINTERRUPTED: Final = frozenset((Opcode.FLUSH, Opcode.READ, Opcode.WRITE))
 _DROP_NAMES_AT_EINTR: Final = frozenset({Opcode.LOOKUP, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2})
 
 
 class Attempt(enum.Enum):
-    """A request is repeated if a change makes its result outdated while it waits. That happens once, or a file that changes
-    all the time would starve it."""
+    """Whether a pending request has been repeated.
+
+    A request is repeated if a change makes its result outdated while it waits. That happens at most once, because a file that
+    keeps changing would otherwise starve it.
+    """
 
     FIRST = enum.auto()
     OUTDATED = enum.auto()  # a read whose pages a drop has skipped: it will be repeated
@@ -53,54 +57,63 @@ class Pending(NamedTuple):
     ino: int
     request: Any
     caller: Caller
-    port: RouteContext
-    tick: int  # of the notifier's `invalidated`, when the wait began
-    omitted_tick: int  # of its omitted invalidations
+    ctx: RouteContext
+    tick: int  # `KernelNotifier.invalidated.tick` when the wait began
+    omitted_tick: int  # `InvalidInodes.tick` when the wait began
     attempt: Attempt = Attempt.FIRST
 
 
 class CallerWatch:
-    """Finds the callers of pending requests that are gone. `leave` answers such a request with an errno, and removes it."""
+    """Detects pending requests whose callers are being killed or have exited.
 
-    def __init__(self, pending: Mapping[int, Pending], port: RouteContext, leave: Callable[[int, int], None]) -> None:
-        self.exits = Alarm(self._look_for_exits)
+    `release(unique, errno)` answers such a request, and removes it from `pending`.
+    """
+
+    def __init__(self, pending: Mapping[int, Pending], ctx: RouteContext, release: Callable[[int, int], None]) -> None:
+        self.exits = Alarm(self._check_exits)
         self._pending = pending
-        self._port = port
-        self._leave = leave
+        self._ctx = ctx
+        self._release = release
         self._seen_s: dict[int, float] = {}  # requests that the kernel may not interrupt, and when a check first saw them
         self._is_closed = False
 
     def interrupted(self, unique: int) -> None:
         """Watch the caller of a request for which the kernel has sent an INTERRUPT."""
-        self._leave_if_dying(unique, round(CHANGE_GRACE_S / _LOOK_AGAIN_S))
+        self._release_if_dying(unique, round(CHANGE_GRACE_S / _POLL_S))
 
     def watch_exits(self) -> None:
-        """Watch the callers of UNINTERRUPTED requests, until none of these waits."""
-        self.exits.set(_LOOK_FOR_EXITS_S)
+        """Poll the callers of UNINTERRUPTED requests for as long as any such request is pending."""
+        self.exits.set(_EXIT_POLL_S)
 
     def close(self) -> None:
         self._is_closed = True
         self.exits.close()
 
-    def _leave_if_dying(self, unique: int, looks: int) -> None:
-        """Release a caller that is being killed. The kernel interrupts a request only once, perhaps for a harmless signal, so
-        check again while it waits. `looks`: the number of further checks for which a dying caller still waits for a change."""
+    def _release_if_dying(self, unique: int, grace_polls: int) -> None:
+        """Release a request's caller if it is being killed, and otherwise check again later.
+
+        The kernel interrupts a request only once, perhaps for a harmless signal, so a later kill would go unnoticed without
+        polling. `grace_polls` is the number of further checks for which a dying caller still waits for a change to complete.
+        """
         pending = self._pending.get(unique)
         if pending is None:
             return
         dying = is_dying(pending.caller.pid)
-        if dying and (pending.route.on_signal is OnSignal.LEAVES or not looks):
-            self._leave(unique, KEEPS_NAME if pending.route.opcode in _DROP_NAMES_AT_EINTR else errno.EINTR)
+        if dying and (pending.route.on_signal is OnSignal.LEAVES or not grace_polls):
+            # After EINTR, the kernel would drop the names in some requests, and detach the mounts below them.
+            self._release(unique, KEEPS_NAME if pending.route.opcode in _DROP_NAMES_AT_EINTR else errno.EINTR)
         elif not self._is_closed:
-            asyncio.get_running_loop().call_later(_LOOK_AGAIN_S, self._leave_if_dying, unique, looks - dying)
+            asyncio.get_running_loop().call_later(_POLL_S, self._release_if_dying, unique, grace_polls - dying)
 
-    def _look_for_exits(self) -> None:
+    def _check_exits(self) -> None:
         """Release the callers that the kernel cannot interrupt. Data that they have written is stored later."""
-        now_s, is_cut_off = monotonic(), self._port.operations.is_cut_off()
+        now_s = monotonic()
+        is_cut_off = self._ctx.operations.is_cut_off()
         waiting = {unique: pending for unique, pending in self._pending.items() if pending.route.opcode in UNINTERRUPTED}
-        seen_s, self._seen_s = self._seen_s, {unique: self._seen_s.get(unique, now_s) for unique in waiting}
+        seen_s = self._seen_s
+        self._seen_s = {unique: seen_s.get(unique, now_s) for unique in waiting}
         dying = functools.cache(is_dying)  # one call of a program may be hundreds of requests
-        for unique in waiting.keys() & seen_s.keys():  # the others have only just begun, and usually end by themselves
+        for unique in waiting.keys() & seen_s.keys():  # skip requests that are new since the last check: most finish soon
             _, route, ino, request, caller, *_ = waiting[unique]
             pid = caller.pid
             if route.opcode == Opcode.FLUSH:
@@ -109,7 +122,8 @@ class CallerWatch:
                 is_direct = request.is_direct if route.opcode == Opcode.READ else bool(request.flags & os.O_DIRECT)
                 is_gone = is_direct and dying(pid)
             if is_gone:
-                self._port.note_failure(ino, request)
-                self._leave(unique, errno.EINTR)
+                # To the kernel, EINTR is a failed write, which it may follow with a truncation (truncations.py).
+                self._ctx.note_failure(ino, request)
+                self._release(unique, errno.EINTR)
         if waiting:
             self.watch_exits()

@@ -2,7 +2,7 @@
 
 The kernel aborts a connection when its last descriptor is closed, and closes a process's descriptors when its last thread has
 ended. A thread that makes the kernel drop pages (notify.py) waits for those that a request holds, and no signal ends that wait.
-After SIGKILL nobody answers the request, so the process and the caller would stay forever.
+After SIGKILL the request is never answered, so the process and the caller would hang forever.
 
 Only another process can help. A shell waits with the connection's `abort` file open, and the kernel signals it when the main
 thread has died. A mount with takeover has no watchdog: there the next worker answers the request.
@@ -34,7 +34,7 @@ log = get_logger(__name__)
 
 @contextlib.contextmanager
 def watchdog(mountpoint: str) -> Iterator[None]:
-    """Abort the connection of the mount at this real path when the calling thread dies, or the block ends."""
+    """Abort the connection of the mount at this real path when the calling thread dies, or the context exits."""
     try:
         shell = _start(mountpoint)
     except OSError as failure:
@@ -46,22 +46,23 @@ def watchdog(mountpoint: str) -> Iterator[None]:
 
 
 def _start(mountpoint: str) -> subprocess.Popen[bytes]:
-    at, prctl = mounted_at(mountpoint), ctypes.CDLL(None).prctl
-    if at is None:
+    mount_entry = mounted_at(mountpoint)
+    prctl = ctypes.CDLL(None).prctl
+    if mount_entry is None:
         raise FileNotFoundError(mountpoint)
-    abort = _open_control(f"{at.device.removeprefix('0:')}/abort")
+    abort_fd = _open_control(f"{mount_entry.device.removeprefix('0:')}/abort")
     try:
         return subprocess.Popen(
             ["/bin/sh", "-c", _SCRIPT],
             stdin=subprocess.PIPE,
-            stdout=abort,
+            stdout=abort_fd,
             stderr=subprocess.DEVNULL,
             cwd="/",
             start_new_session=True,  # it must outlive a signal to the process group
-            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(OWN_SIGNAL)),  # it takes no lock
+            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(OWN_SIGNAL)),  # safe after fork, because it takes no lock
         )
     finally:
-        os.close(abort)
+        os.close(abort_fd)
 
 
 def _open_control(name: str) -> int:
@@ -72,6 +73,6 @@ def _open_control(name: str) -> int:
         context = libc.call("syscall", _FSOPEN, b"fusectl", _CLOEXEC)
         stack.callback(os.close, context)
         libc.call("syscall", _FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
-        top = libc.call("syscall", _FSMOUNT, context, _CLOEXEC, 0)
-        stack.callback(os.close, top)
-        return os.open(name, os.O_WRONLY, dir_fd=top)
+        root_fd = libc.call("syscall", _FSMOUNT, context, _CLOEXEC, 0)
+        stack.callback(os.close, root_fd)
+        return os.open(name, os.O_WRONLY, dir_fd=root_fd)

@@ -16,14 +16,17 @@ class Registrar(Protocol):
     """Registers backing files with the kernel. Both methods may block."""
 
     def register(self, fd: int) -> int:
-        """The number by which an open can name the file. Raises OSError."""
+        """Register a backing file, and return the number by which the reply to an open refers to it. Raises OSError."""
 
     def unregister(self, number: int) -> None:
-        """Unregister a backing file. Handles and mappings that use it keep it. Never raises."""
+        """Unregister a backing file. Existing handles and mappings can still use it. Never raises."""
 
 
 class KernelRegistrar:
-    """Needs CAP_SYS_ADMIN. `device`: the FUSE descriptor. Call `close` before it is closed, if other threads may go on."""
+    """Registers backing files through ioctls on the FUSE descriptor `device`. Needs CAP_SYS_ADMIN.
+
+    If other threads may still use the registrar, call `close` before closing the descriptor.
+    """
 
     def __init__(self, device: int) -> None:
         self._device: int | None = device
@@ -44,7 +47,7 @@ class KernelRegistrar:
         with self._lock:
             if self._device is None:
                 raise OSError(errno.ENODEV, "the mount is gone")
-            device = os.dup(self._device)  # the number could otherwise come to mean another mount
+            device = os.dup(self._device)  # the original may be closed, and its number reused for another mount
         try:
             return int(fcntl.ioctl(device, request, bytearray(argument)))
         finally:

@@ -29,26 +29,26 @@ _NUMBER: Final = struct.Struct("<i")
 _PEER: Final = struct.Struct("iII")  # process, user, group
 _FILES_MAX: Final = 8192
 _REQUEST_S: Final = 2.0
-_ANSWER_S: Final = 60.0  # to unregister a large file may free its blocks
+_ANSWER_S: Final = 60.0  # unregistering a large file may have to free its blocks
 
 
 class BrokerClient:
-    """A Registrar. `directory`: the state directory."""
+    """A Registrar that sends its requests to the broker in the state directory `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / BROKER_SOCKET
 
     def register(self, fd: int) -> int:
-        return self._ask(0, fd)
+        return self._request(0, fd)
 
     def unregister(self, number: int) -> None:
         with contextlib.suppress(OSError):  # the kernel keeps the file until the mount ends
-            self._ask(number)
+            self._request(number)
 
-    def _ask(self, number: int, *fds: int) -> int:
-        with descriptors.connect(self._path, _ANSWER_S) as line:
-            socket.send_fds(line, [_NUMBER.pack(number)], fds)
-            answer = line.recv(_NUMBER.size)
+    def _request(self, number: int, *fds: int) -> int:
+        with descriptors.connect(self._path, _ANSWER_S) as connection:
+            socket.send_fds(connection, [_NUMBER.pack(number)], fds)
+            answer = connection.recv(_NUMBER.size)
         result: int = _NUMBER.unpack(answer)[0] if len(answer) == _NUMBER.size else -errno.ECONNRESET
         if result < 0:
             raise OSError(-result, os.strerror(-result))
@@ -76,22 +76,23 @@ class Broker:
         with self._listener:
             while not self._closed.is_set():
                 try:
-                    line, _ = self._listener.accept()
-                except OSError:  # without descriptors it fails at once, again and again
+                    connection, _ = self._listener.accept()
+                except OSError:  # without free descriptors, accept fails at once, and this loop would spin
                     self._closed.wait(descriptors.ACCEPT_PAUSE_S)
                 else:
-                    self._serve(line)
+                    self._serve(connection)
 
-    def _serve(self, line: socket.socket) -> None:
-        with contextlib.suppress(OSError, struct.error), line, contextlib.ExitStack() as stack:
-            line.settimeout(_REQUEST_S)
-            request, fds, _, _ = socket.recv_fds(line, _NUMBER.size, 1, socket.MSG_CMSG_CLOEXEC)
+    def _serve(self, connection: socket.socket) -> None:
+        with contextlib.suppress(OSError, struct.error), connection, contextlib.ExitStack() as stack:
+            connection.settimeout(_REQUEST_S)
+            request, fds, _, _ = socket.recv_fds(connection, _NUMBER.size, 1, socket.MSG_CMSG_CLOEXEC)
             for fd in fds:
                 stack.callback(os.close, fd)
-            _, user, _ = _PEER.unpack(line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
-            line.sendall(_NUMBER.pack(self._answer(_NUMBER.unpack(request)[0], fds, user)))
+            _, user, _ = _PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
+            connection.sendall(_NUMBER.pack(self._answer(_NUMBER.unpack(request)[0], fds, user)))
 
     def _answer(self, number: int, fds: list[int], user: int) -> int:
+        """Execute a request. Returns the number of the backing file, or a negative errno."""
         if number > 0:
             self._numbers.discard(number)
             self._registrar.unregister(number)
@@ -110,7 +111,7 @@ class Broker:
 
 def _is_own(fd: int, user: int) -> bool:
     """Whether this is the user's own empty file, open to read and write. O_DIRECT rules out the kernel's control files."""
-    found = os.fstat(fd)
-    is_new = stat.S_ISREG(found.st_mode) and found.st_uid == user and not found.st_size
+    file_stat = os.fstat(fd)
+    is_new = stat.S_ISREG(file_stat.st_mode) and file_stat.st_uid == user and not file_stat.st_size
     is_writable = fcntl.fcntl(fd, fcntl.F_GETFL) & FOR_KERNEL == FOR_KERNEL and not os.statvfs(fd).f_flag & os.ST_RDONLY
     return is_new and is_writable

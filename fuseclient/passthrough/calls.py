@@ -1,10 +1,11 @@
-"""The file system of a mount with passthrough: a wrapper that the driver calls instead. Other mounts do not pay for it.
+"""Wraps the file system's operations to add passthrough. Mounts without passthrough do not use the wrapper.
 
 - An open for reading gets the file's copy as its backing file, unless the inode is open without one (handles.py).
 - While the inode has a backing file, all other opens must name it, too. They use direct I/O, so their reads and writes still
   come here. Only their mappings go to the copy.
-- A change on this mount returns when a copy in use has it. A change elsewhere is acknowledged then, or after ACKNOWLEDGE_S.
-- A program learns a new size, or gets a lock, when the copy has the bytes. Otherwise a mapping would end too early.
+- If a file's copy is in use, a change on this mount returns only after the copy is updated. A change by another mount is
+  acknowledged after the update, or after ACKNOWLEDGE_S at the latest.
+- A program sees a new size, or gets a lock, only after the copy has the bytes. Otherwise a mapping would end too early.
 """
 
 from __future__ import annotations
@@ -32,11 +33,12 @@ from keelfs.protos.lease_times import TRUSTED_S
 
 T = TypeVar("T")
 
-#: The leader ends the stream of a mount that is not done within its lease, and acknowledges the change anyway.
+#: How long an acknowledgement waits for copies to be updated. If a mount takes longer than its lease, the leader closes its
+#: stream and completes the change anyway.
 ACKNOWLEDGE_S: Final = TRUSTED_S - 0.5
 _ATTRIBUTES_S: Final = 30.0  # as long as a read waits for its store
 _COUNTED_MAX: Final = 4096
-_NOT_PLAIN: Final = os.O_ACCMODE | os.O_TRUNC | os.O_DIRECT  # O_DIRECT would get the disk's rules of alignment
+_NOT_PLAIN: Final = os.O_ACCMODE | os.O_TRUNC | os.O_DIRECT  # with O_DIRECT, the local disk's alignment rules would apply
 
 
 class PassthroughCalls(OperationsWrapper):
@@ -68,19 +70,22 @@ class PassthroughCalls(OperationsWrapper):
 
     async def _with_backing(self, ino: int, flags: int, opened: Opened) -> Opened:
         try:
-            return await self._choose(ino, flags, opened)
+            return await self._choose_backing(ino, flags, opened)
         except BaseException:
             self.release(ino, opened.fh)
             raise
 
-    async def _choose(self, ino: int, flags: int, opened: Opened) -> Opened:
-        copies, handles, is_plain = self._copies, self._handles, not flags & _NOT_PLAIN
+    async def _choose_backing(self, ino: int, flags: int, opened: Opened) -> Opened:
+        """Register a new handle, and return it with the backing file that it must use, if any."""
+        copies, handles = self._copies, self._handles
+        is_plain = not flags & _NOT_PLAIN
         if flags & os.O_ACCMODE:
             await copies.end_fence(ino)
-        offered = await copies.verified(ino) if is_plain and not handles.is_open(ino) else None
-        # Nothing waits from here until the handle is counted.
-        if offered is not None and not handles.is_open(ino):
-            copies.use(offered)
+        verified_copy = await copies.verified(ino) if is_plain and not handles.is_open(ino) else None
+        # Do not await between here and `handles.add`. A concurrent open could choose differently, and the kernel fails an open
+        # with EIO unless all handles of the inode have the same backing file.
+        if verified_copy is not None and not handles.is_open(ino):
+            copies.use(verified_copy)
         copy = self._in_use.get(ino)
         backing = handles.backing(ino)
         if copy is not None and not handles.is_open(ino) and (is_plain or copy.local.is_exposed):
@@ -89,7 +94,8 @@ class PassthroughCalls(OperationsWrapper):
         if backing and flags & os.O_ACCMODE == os.O_RDWR:
             if copy is None:
                 raise FsError(errno.EIO, "the passthrough copy is lost, and writes through a mapping would be lost too")
-            if self._cache.files[ino].fixed or self._io.terms is not None:  # a mapping would overwrite the copy unasked
+            # The mount could not refuse writes through a mapping.
+            if self._cache.files[ino].fixed or self._io.terms is not None:
                 raise FsError(errno.EPERM, "the file is append-only, and its passthrough copy is in use; open it with O_WRONLY")
             await copy.expose()
         is_current = copy is not None and await copy.caught_up()
@@ -97,15 +103,17 @@ class PassthroughCalls(OperationsWrapper):
             return opened
         if is_plain and is_current:
             self._io.read_unseen(ino)
+        # The kernel uses the copy directly only for a plain reader of a current copy. Direct I/O sends all other reads and
+        # writes to the mount, although the handle names the backing file.
         return opened._replace(backing=backing, keep_cache=False, direct_io=not (is_plain and is_current))
 
     def release(self, ino: int, fh: int) -> None:
         self._handles.remove(ino, fh)
         if ino in self._in_use:
-            self._copies.tend(self._in_use[ino])
-        elif (count := self._read_bytes.get(ino) or 0) >= FILE_BYTES_MIN and ino in self._cache.files:
+            self._copies.maintain(self._in_use[ino])
+        elif (bytes_read := self._read_bytes.get(ino) or 0) >= FILE_BYTES_MIN and ino in self._cache.files:
             size = self._cache.files[ino].data.size
-            if count >= size:
+            if bytes_read >= size:
                 self._read_bytes.drop(ino)
                 self._copies.was_read(ino, size)
         self._inner.locks.release(ino, fh)
@@ -129,22 +137,23 @@ class PassthroughCalls(OperationsWrapper):
         copy = self._copies.table.get(ino)
         if copy is not None and copy.is_in_use:
             start = self._size(ino) if flags_of(fh) & os.O_APPEND else offset
-            return self._written(copy, fh, start, len(data), self._inner.io.write(ino, fh, offset, data, kill_priv))
+            return self._finish_write(copy, fh, start, len(data), self._inner.io.write(ino, fh, offset, data, kill_priv))
         if copy is not None:
             self._copies.drop(copy)
         return self._inner.io.write(ino, fh, offset, data, kill_priv)
 
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
         writing = self._inner.written_before(ino, fh, offset, count)
-        return self._written(self._in_use[ino], fh, offset, count, writing) if ino in self._in_use else writing
+        return self._finish_write(self._in_use[ino], fh, offset, count, writing) if ino in self._in_use else writing
 
-    async def _written(self, copy: LocalCopy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
+    async def _finish_write(self, copy: LocalCopy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
+        """Await a write, and then update the copy. Returns the number of bytes written."""
         try:
             count = await result_of(writing)
         finally:  # the data path may have taken the data before an error
             end = self._size(copy.ino) if flags_of(fh) & os.O_APPEND else start + size
             copy.written(max(min(start, end - size), 0), end)
-        await self._shown(copy.ino)
+        await self._wait_for_copy(copy.ino)
         if flags_of(fh) & os.O_SYNC or self._io.sync:  # the kernel sends no fsync after a direct write
             await self._cache.visible(copy.ino)
         return count
@@ -154,20 +163,20 @@ class PassthroughCalls(OperationsWrapper):
         return 0 if file is None else file.data.size
 
     def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Awaitable[Attr]:
-        return self._changing(ino, self._inner.attributes.setattr(ino, changes, fh, caller))
+        return self._with_copy_update(ino, self._inner.attributes.setattr(ino, changes, fh, caller))
 
     def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None]:
-        return self._changing(ino, self._inner.io.fallocate(ino, fh, offset, length, mode, caller))
+        return self._with_copy_update(ino, self._inner.io.fallocate(ino, fh, offset, length, mode, caller))
 
-    def _changing(self, ino: int, changing: Awaitable[T]) -> Awaitable[T]:
-        return self._changed(ino, changing) if ino in self._copies.table else changing
+    def _with_copy_update(self, ino: int, changing: Awaitable[T]) -> Awaitable[T]:
+        return self._finish_change(ino, changing) if ino in self._copies.table else changing
 
-    async def _changed(self, ino: int, changing: Awaitable[T]) -> T:
+    async def _finish_change(self, ino: int, changing: Awaitable[T]) -> T:
         result = await changing
-        await self._shown(ino)
+        await self._wait_for_copy(ino)
         return result
 
-    async def _shown(self, ino: int) -> None:
+    async def _wait_for_copy(self, ino: int) -> None:
         if ino in self._in_use:
             await self._in_use[ino].caught_up()
 
@@ -175,22 +184,23 @@ class PassthroughCalls(OperationsWrapper):
         self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
     ) -> int:
         await self._write_back(ino)
-        return await self._changed(ino2, self._inner.io.copy_range(ino, fh, offset, ino2, fh2, offset2, length, caller))
+        return await self._finish_change(ino2, self._inner.io.copy_range(ino, fh, offset, ino2, fh2, offset2, length, caller))
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
         if ino in self._in_use and flags_of(fh) & os.O_ACCMODE:
-            return self._after_mappings(ino, fh, partial(self._inner.locks.flush, ino, fh, lock_owner))
+            return self._write_back_and_store(ino, fh, partial(self._inner.locks.flush, ino, fh, lock_owner))
         return self._inner.locks.flush(ino, fh, lock_owner)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         if ino in self._in_use:
-            return self._after_mappings(ino, fh, partial(self._inner.fsync, ino, fh, datasync))
+            return self._write_back_and_store(ino, fh, partial(self._inner.fsync, ino, fh, datasync))
         return self._inner.fsync(ino, fh, datasync)
 
-    async def _after_mappings(self, ino: int, fh: int, store: Callable[[], Awaitable[None] | None]) -> None:
+    async def _write_back_and_store(self, ino: int, fh: int, store: Callable[[], Awaitable[None] | None]) -> None:
+        """Write back the changes of mappings, and then call `store`, which is the inner flush or fsync."""
         try:
             await self._write_back(ino)
-        finally:  # a flush also releases locks
+        finally:  # even after a failure, because a flush also releases locks
             await result_of(store())
         if flags_of(fh) & os.O_ACCMODE == os.O_RDWR and ino in self._in_use and self._in_use[ino].is_fenced:
             raise FsError(errno.EIO, FENCED)
@@ -208,52 +218,57 @@ class PassthroughCalls(OperationsWrapper):
             await self._write_back(ino)
         await result_of(self._inner.locks.setlk(ino, fh, lock, wait=wait))
         with contextlib.suppress(asyncio.CancelledError):  # a signal must not hide that the program has the lock
-            await self._shown(ino)
+            await self._wait_for_copy(ino)
 
     # attributes
 
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
-        found = self._inner.attributes.getattr(ino, fh)
-        return self._described(found) if self._in_use else found
+        answer = self._inner.attributes.getattr(ino, fh)
+        return self._attr_after_update(answer) if self._in_use else answer
 
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | Awaitable[Attr | None] | None:
-        found = self._inner.names.lookup(parent, name, caller)
-        return self._looked_up(found) if self._in_use else found
+        answer = self._inner.names.lookup(parent, name, caller)
+        return self._finish_lookup(answer) if self._in_use else answer
 
-    async def _looked_up(self, found: Attr | Awaitable[Attr | None] | None) -> Attr | None:
-        attr = await result_of(found)
-        return None if attr is None else await self._described(attr)
+    async def _finish_lookup(self, answer: Attr | Awaitable[Attr | None] | None) -> Attr | None:
+        attr = await result_of(answer)
+        return None if attr is None else await self._attr_after_update(attr)
 
-    async def _described(self, found: Attr | Awaitable[Attr]) -> Attr:
-        attr = await result_of(found)
+    async def _attr_after_update(self, answer: Attr | Awaitable[Attr]) -> Attr:
+        attr = await result_of(answer)
         copy = self._in_use.get(attr.ino)
         if copy is not None and not copy.is_current:
             await asyncio.wait([copy.follow()], timeout=_ATTRIBUTES_S)
         return attr
 
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem] | Awaitable[Sequence[DirItem]]:
-        found = self._inner.listings.readdir(ino, fh, cookie, plus=plus)
-        return self._listed(found) if plus and self._in_use else found
+        answer = self._inner.listings.readdir(ino, fh, cookie, plus=plus)
+        return self._finish_listing(answer) if plus and self._in_use else answer
 
-    async def _listed(self, found: Sequence[DirItem] | Awaitable[Sequence[DirItem]]) -> list[DirItem]:
-        """Leave out the attributes that may have to wait. A program that needs them causes a lookup."""
-        items = await result_of(found)
+    async def _finish_listing(self, answer: Sequence[DirItem] | Awaitable[Sequence[DirItem]]) -> list[DirItem]:
+        """Omit the attributes of files whose copies are in use. The kernel then sends a lookup, which can wait for
+        an update.
+        """
+        items = await result_of(answer)
         return [item._replace(attr=None) if item.ino in self._in_use else item for item in items]
 
-    # changes elsewhere
+    # changes by other mounts
 
     def _in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
-        changed = {one.inval_inode.ino for one in notifications if one.inval_inode.data} & self._in_use.keys()
-        if any(one.HasField("watch_ended") for one in notifications):
+        """Update the copies that these notifications affect. Returns what the acknowledgement must wait for, if anything."""
+        changed = {
+            notification.inval_inode.ino for notification in notifications if notification.inval_inode.data
+        } & self._in_use.keys()
+        if any(notification.HasField("watch_ended") for notification in notifications):
             changed.update(ino for ino, copy in self._in_use.items() if not copy.is_current)
-        return _followed([self._in_use[ino].follow() for ino in changed]) if changed else None
+        return _wait_for_rounds([self._in_use[ino].follow() for ino in changed]) if changed else None
 
     def _reset(self, reason: str) -> None:
         for copy in self._copies.table.values():
-            copy.doubt()
+            copy.invalidate_layout()
         for copy in self._in_use.values():
             copy.follow()
 
 
-async def _followed(rounds: list[asyncio.Future[bool]]) -> None:
+async def _wait_for_rounds(rounds: list[asyncio.Future[bool]]) -> None:
     await asyncio.wait(rounds, timeout=ACKNOWLEDGE_S)

@@ -1,10 +1,12 @@
 """The copies of one mount: which files get one, how much space they take, and when one is no longer in use.
 
 - A file gets a copy when it is warmed, or in the background after programs have read all of it.
-- A warmed file evicts the copies that were opened least recently. A file that was only read evicts only others of its kind, and
-  only idle ones: otherwise a data set above the limit would be copied in every epoch.
-- A copy in use is never evicted. It grows with its file, and evicts others as a warmed file does. Without room it stays behind.
-- Threads create, remove and measure. So a disk that hangs stops only the files that have a copy on it.
+- A warmed file evicts the copies that were opened least recently. A file that was only read evicts only idle copies that were
+  not warmed. Otherwise a data set above the limit would be copied again in every epoch.
+- A copy in use is never evicted. It grows with its file, and evicts others as a warmed file does. If there is no room, it stops
+  growing.
+- Creating and removing copies, and measuring free space, run in threads. So a disk that hangs blocks only the files that have a
+  copy on it.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _IDLE_S: Final = 600.0
 _TICK_S: Final = 1.0
 _WRITE_BACK_TICKS: Final = 5
 _SWEEP_TICKS: Final = 60
-#: Errors of a registration that will not go away, and what to do.
+#: Permanent errors from registering a backing file, with advice for the user.
 _REMEDIES: Final = {
     **dict.fromkeys((errno.EPERM, errno.ENOTTY, errno.EOPNOTSUPP), "it needs root, and Linux 6.9 with CONFIG_FUSE_PASSTHROUGH"),
     errno.ELOOP: "--cache-dir is on overlayfs or another stacked file system; choose a directory on a disk",
@@ -48,8 +50,11 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class CopyLimits:
-    """The limits of local copies. `read_bytes`: the largest file that gets a copy by being read. `free_share` of the disk stays
-    free. `is_plain` says whether the volume's data may be on the disk unencrypted."""
+    """The limits of local copies.
+
+    `read_bytes` is the size of the largest file that gets a copy by being read. `free_share` is the fraction of the disk to
+    keep free. `is_plain` returns whether the volume's data may be stored on the disk unencrypted.
+    """
 
     total_bytes: int
     read_bytes: int
@@ -58,6 +63,8 @@ class CopyLimits:
 
 
 class Copies:
+    """Creates, updates and evicts the local copies of one mount. `table` and `in_use` are keyed by inode."""
+
     def __init__(
         self,
         parts: Parts,
@@ -77,15 +84,17 @@ class Copies:
         self._reserved: dict[int, int] = {}  # the size that each copy has, or is about to have
         self._waiting: set[int] = set()  # files that were read, and get their copies one after the other
         self._one_at_a_time = asyncio.Lock()
-        self._is_possible = True
+        self._is_supported = True
         self._is_closing = False
         self._free_bytes = 0  # as last measured
         self._measuring: asyncio.Future[None] | None = None
         self._removals: set[asyncio.Future[None]] = set()
 
     async def start(self, *, has_lost_session: bool) -> None:
-        """Take over the copies of earlier workers, and start the background work. If their session was lost because the
-        state has gone back, their mappings are fenced."""
+        """Take over the copies of earlier workers, and start the background work.
+
+        If their session was lost because the cluster's state was rolled back, the exposed copies are fenced.
+        """
         for ino, record in self._parts.records.copies().items():
             try:
                 await self._inherit(ino, record, has_lost_session)
@@ -101,12 +110,13 @@ class Copies:
         self._parts.start(self._run())
 
     async def _inherit(self, ino: int, record: CopyRecord, has_lost_session: bool) -> None:
+        """Reopen the copy of an earlier worker, and keep it up to date if programs may still be using it."""
         await self._measure()
         path = self._directory.path / str(ino)
         local = await self._parts.in_thread(partial(CopyFile, path, is_new=False, is_exposed=record.is_exposed))
         copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=True)
-        has_gone_back = record.cluster != self._parts.cluster or self._parts.meta.connector.was_told_gone_back
-        if has_lost_session and has_gone_back and record.is_exposed:
+        was_rolled_back = record.cluster != self._parts.cluster or self._parts.meta.connector.was_told_gone_back
+        if has_lost_session and was_rolled_back and record.is_exposed:
             copy.note(is_fenced=True)
         if self.handles.backing(ino) or record.is_exposed or local.has_users():
             try:
@@ -128,7 +138,8 @@ class Copies:
     async def write_back(self) -> int:
         """Write the changes of all mappings to their files. Returns the number of files for which that failed."""
         exposed = [] if self._is_closing else [copy for copy in self.in_use.values() if copy.local.is_exposed]
-        return (await asyncio.gather(*[copy.write_back(partial(self._is_unmapped, copy)) for copy in exposed])).count(False)
+        successes = await asyncio.gather(*[copy.write_back(partial(self._is_unmapped, copy)) for copy in exposed])
+        return successes.count(False)
 
     async def close(self) -> bool:
         """Write back and remove all copies at the mount's end. Returns whether all changes of mappings could be stored."""
@@ -146,10 +157,10 @@ class Copies:
 
     async def warm(self, ino: int) -> bool:
         """Give a file a copy if it qualifies and fits. Returns whether it has one."""
-        made = await asyncio.shield(self._make_once(ino, is_warmed=True))
-        if made and ino in self.table:
+        has_copy = await asyncio.shield(self._make_once(ino, is_warmed=True))
+        if has_copy and ino in self.table:
             self.table[ino].note(is_warmed=True)
-        return made
+        return has_copy
 
     def is_filled(self, ino: int) -> bool:
         return ino in self.table and self.table[ino].is_filled
@@ -177,7 +188,7 @@ class Copies:
 
     async def _make(self, ino: int, is_warmed: bool) -> bool:
         try:
-            if not self._is_possible or not self._limits.is_plain():
+            if not self._is_supported or not self._limits.is_plain():
                 return False
             with contextlib.ExitStack() as stack:
                 stack.callback(self._parts.table.release, ino, await self._parts.io.open_own(ino))
@@ -191,6 +202,7 @@ class Copies:
             del self._making[ino]
 
     async def _fill(self, ino: int, is_warmed: bool) -> bool:
+        """Create and fill the copy of an open file. Returns False if the file does not qualify, does not fit, or changes."""
         file = self._parts.cache.files[ino]
         size = file.data.size
         if size < FILE_BYTES_MIN or is_set_id(file.attr) or self.handles.backing(ino) or self._is_written(ino):
@@ -209,7 +221,7 @@ class Copies:
         except OSError as error:
             await self._parts.in_thread(partial(_discard, local))
             if error.errno in _REMEDIES:
-                self._is_possible = False
+                self._is_supported = False
                 _log.warning(f"this mount cannot use passthrough: {_REMEDIES[error.errno]}", why=error.strerror)
             raise
         self._parts.records.set_copy(ino, record)
@@ -225,56 +237,61 @@ class Copies:
     def _register(self, local: CopyFile) -> int:
         with local.for_kernel() as fd:
             number = self._registrar.register(fd)
+        # A new file has no users, so this means that file leases do not work here. The copy would seem to be in use forever.
         if local.has_users():
             self._registrar.unregister(number)
             raise OSError(errno.EINVAL, "a file lease was refused")
         return number
 
     def _reserve(self, ino: int, size: int) -> bool:
-        """Whether a copy may have this size. Only one in use may grow beyond what it was promised."""
+        """Reserve space for a copy of `size` bytes, and return whether it fits. Only a copy in use may exceed its
+        reservation.
+        """
         copy = self.table[ino]
-        more = size - max(copy.local.size, self._reserved.get(ino, 0))
-        fits = more <= 0 or (copy.is_in_use and self._make_room(more, 0, is_warmed=True))
+        extra_bytes = size - max(copy.local.size, self._reserved.get(ino, 0))
+        fits = extra_bytes <= 0 or (copy.is_in_use and self._make_room(extra_bytes, 0, is_warmed=True))
         if fits:
             self._reserved[ino] = size
         return fits
 
     def _make_room(self, size: int, count: int, is_warmed: bool) -> bool:
-        """Evict copies until `size` more bytes and `count` more copies fit, or none if that would not be enough."""
+        """Evict copies until `size` more bytes and `count` more copies fit. If they cannot, evict nothing and return False."""
         sizes = {ino: copy.local.size for ino, copy in self.table.items()}
-        promised = sum(max(reserved - sizes.get(ino, 0), 0) for ino, reserved in self._reserved.items())
-        short = size + promised - min(self._limits.total_bytes - sum(sizes.values()), self._free_bytes)
-        excess = len(self.table) + count - self._count_max
+        reserved_bytes = sum(max(reserved - sizes.get(ino, 0), 0) for ino, reserved in self._reserved.items())
+        missing_bytes = size + reserved_bytes - min(self._limits.total_bytes - sum(sizes.values()), self._free_bytes)
+        excess_copies = len(self.table) + count - self._count_max
         victims = []
-        for copy in sorted(self.table.values(), key=lambda one: (one.record.is_warmed, one.used_s)):
+        for copy in sorted(self.table.values(), key=lambda candidate: (candidate.record.is_warmed, candidate.used_s)):
             is_idle = not copy.record.is_warmed and time.monotonic() - copy.used_s > _IDLE_S
-            if (short > 0 or excess > 0) and copy.is_filled and not copy.is_in_use and (is_warmed or is_idle):
+            if (missing_bytes > 0 or excess_copies > 0) and copy.is_filled and not copy.is_in_use and (is_warmed or is_idle):
                 victims.append(copy)
-                short, excess = short - sizes[copy.ino], excess - 1
-        if short > 0 or excess > 0:
+                missing_bytes -= sizes[copy.ino]
+                excess_copies -= 1
+        if missing_bytes > 0 or excess_copies > 0:
             return False
         for copy in victims:
             self.drop(copy)
         return True
 
     def drop(self, copy: LocalCopy) -> None:
-        """Remove a copy, which no handle or mapping may be using."""
+        """Remove a copy. No handle or mapping may be using it."""
         if self.table.get(copy.ino) is copy:
             del self.table[copy.ino]
             self.in_use.pop(copy.ino, None)
             self._reserved.pop(copy.ino, None)
-            self._removals.add(removal := self._parts.in_thread(partial(_unlink, copy.local)))
+            removal = self._parts.in_thread(partial(_unlink, copy.local))
+            self._removals.add(removal)
             removal.add_done_callback(self._removals.discard)
             self._parts.records.set_copy(copy.ino, None)
             copy.close(self._registrar.unregister)
 
     async def removed(self) -> None:
-        """Wait until the names of the dropped copies are free."""
+        """Wait until the files of dropped copies are unlinked, so that their names can be reused."""
         if self._removals:
             await asyncio.wait(self._removals)
 
     def _measure(self) -> asyncio.Future[None]:
-        """Update `_free_bytes`. A disk that hangs takes only one thread for this."""
+        """Update `_free_bytes` in a thread. Concurrent calls share it, so a disk that hangs blocks only one thread."""
 
         def measure() -> None:
             try:
@@ -303,8 +320,8 @@ class Copies:
         copy.use()
         self.in_use[copy.ino] = copy
 
-    def tend(self, copy: LocalCopy, *, writes_back: bool = False) -> None:
-        """Start the work that a copy in use needs, or notice that it is no longer in use."""
+    def maintain(self, copy: LocalCopy, *, writes_back: bool = False) -> None:
+        """Start any update or write-back that a copy in use needs, or take it out of use if it has no users left."""
         ino, local = copy.ino, copy.local
         if not local.is_exposed and not self.handles.backing(ino) and not local.has_users():
             if copy.record.digest == CHANGING or self._parts.cache.files[ino].unlinked:
@@ -319,15 +336,15 @@ class Copies:
                 copy.follow()
 
     async def end_fence(self, ino: int) -> None:
-        """End the exposure of a fenced copy now, if its writers have left."""
+        """Lift the fence of a copy now if no program has it open or mapped for writing any more."""
         if (copy := self.in_use.get(ino)) is not None and copy.is_fenced and self._is_unmapped(copy):
             await copy.write_back(partial(self._is_unmapped, copy))
 
     def _is_unmapped(self, copy: LocalCopy) -> bool:
         return not self.handles.has_writers(copy.ino) and not copy.local.has_users(writers=True)
 
-    def _tend_directory(self) -> None:
-        """Show that this mount lives, and remove the directories of dead ones. Blocks."""
+    def _maintain_directory(self) -> None:
+        """Mark this mount's directory as alive, and remove the directories of dead mounts. Blocks."""
         with contextlib.suppress(OSError):
             self._directory.renew()
             self._directory.sweep(time.time())
@@ -336,13 +353,13 @@ class Copies:
         ticks = 0
         while True:
             if not ticks % _SWEEP_TICKS:
-                self._parts.in_thread(self._tend_directory)
+                self._parts.in_thread(self._maintain_directory)
             await asyncio.sleep(_TICK_S)
             ticks += 1
             if self.table:  # a copy may have to grow
                 self._measure()
             for copy in list(self.in_use.values()):
-                self.tend(copy, writes_back=not ticks % _WRITE_BACK_TICKS)
+                self.maintain(copy, writes_back=not ticks % _WRITE_BACK_TICKS)
             if not self._limits.is_plain():
                 for ino in list(self.table):
                     self.evict(ino)

@@ -1,4 +1,4 @@
-"""One copy, and how it follows its file.
+"""One local copy, and how it is kept up to date with its file.
 
 The kernel cannot take a backing file away from a descriptor or a mapping. So a copy that is *in use* is updated in place, in
 *rounds*. A round compares the file's layout with the one that the copy has, and copies the differences and the ranges that were
@@ -6,7 +6,7 @@ written on this mount. It reads through the data path, so it gets verified bytes
 
 A round on a copy that is not in use fills it or verifies it. It fails if the file has changed.
 
-Rounds and all other work on the local file take turns. Each runs in a task of its own, which no caller cancels.
+Rounds and all other work on the local file are serialized. Each runs in a task of its own, which no caller cancels.
 
     state     test                   begins when                          an open for reading gets
     filling   not is_filled          Copies has made room                 no backing file
@@ -14,7 +14,7 @@ Rounds and all other work on the local file take turns. Each runs in a task of i
     current   is_in_use, is_current  it is opened, or a round succeeds    the copy
     behind    is_in_use              the file changes, or may have        the copy after a round; direct I/O if that fails
     exposed   local.is_exposed       it is opened with O_RDWR in use      as for current or behind, which it also is
-    fenced    is_fenced              the state goes back while exposed    as for exposed; changes of mappings are undone
+    fenced    is_fenced              a rollback happens while exposed     as for exposed; changes of mappings are undone
     closed    _is_closed             Copies drops it                      no backing file
 
 Copies drops a filling or resting copy whose file has changed, and a resting one for its space. A copy that is behind gets a
@@ -51,15 +51,15 @@ from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord, Passthro
 T = TypeVar("T")
 
 _STEP_BYTES: Final = 4 << 20
-_TRIES: Final = 200  # of a round that changes keep overtaking
-_AGAIN_S: Final = 0.002
+_TRIES: Final = 200  # attempts of one round, if the file keeps changing
+_RETRY_S: Final = 0.002
 FENCED: Final = "the file may have lost data; close and unmap it in all programs that write it, and open it again"
 
 _log = get_logger(__name__)
 
 
 class _NoSpace(FsError):
-    """The copy has the file's bytes up to its own end, but must not grow."""
+    """The copy is current up to its own end, but has no room to grow to the file's size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ class Parts:
         return zlib.crc32(self.meta.attachment.session_cluster.encode())
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task in its own context, so the takeover records do not take its writes for those of a request."""
+        """Start a task in its own context, so the takeover records do not attribute its writes to a request."""
         return self.tasks.add(asyncio.get_running_loop().create_task(work, context=contextvars.Context()))
 
     def in_thread(self, call: Callable[[], T]) -> asyncio.Future[T]:
@@ -89,8 +89,10 @@ class Parts:
 
 
 class LocalCopy:
-    """A file's local copy. The file must be open while a round runs. `reserve` says whether the copy of an inode may have a
-    size in bytes. `is_inherited`: an earlier worker made the copy."""
+    """A file's local copy. The file must be open while a round runs.
+
+    `reserve(ino, size)` returns whether the copy may grow to `size` bytes. `is_inherited` means that an earlier worker made it.
+    """
 
     def __init__(
         self,
@@ -111,13 +113,13 @@ class LocalCopy:
         self._reserve = reserve
         self._fh = 0  # keeps the file open while the copy is in use
         self._layout = None if is_inherited else FileLayout()
-        self._version: int | None = None  # the data_version of `_layout`; None: in doubt
+        self._version: int | None = None  # the data_version of `_layout`; None if it must be read again
         self._missing: list[tuple[int, int, bool]] = []  # ranges to copy, and whether they were written on this mount
         self._unstored: list[Range] = []  # copied from dirty data, which may still be lost
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._next_round: asyncio.Task[bool] | None = None
         self._is_behind = True  # a round is running, or the last one failed
-        self._complaint = ""
+        self._last_error = ""
         self._is_closed = False
 
     @property
@@ -126,7 +128,7 @@ class LocalCopy:
 
     @property
     def is_busy(self) -> bool:
-        return self._turn.locked() or self._next_round is not None
+        return self._lock.locked() or self._next_round is not None
 
     @property
     def is_current(self) -> bool:
@@ -138,9 +140,9 @@ class LocalCopy:
 
     @property
     def is_fenced(self) -> bool:
-        """Whether mappings may build on data that was lost when the state went back. That lasts until the exposure ends."""
-        has_gone_back = self.is_in_use and self._parts.cache.handles.files[self._fh].has_gone_back
-        return self.local.is_exposed and (self.record.is_fenced or has_gone_back)
+        """Whether mappings may rely on data that was lost in a rollback of the state. This lasts until the exposure ends."""
+        was_rolled_back = self.is_in_use and self._parts.cache.handles.files[self._fh].has_gone_back
+        return self.local.is_exposed and (self.record.is_fenced or was_rolled_back)
 
     @property
     def _has_fenced_handle(self) -> bool:
@@ -152,34 +154,39 @@ class LocalCopy:
 
     @property
     def _is_damaged(self) -> bool:
+        """Whether another program has written to the local file, although no mapping was allowed to."""
         return self.local.is_touched and not self.local.is_exposed
 
     def note(self, **changes: Any) -> None:
-        """Change fields of the record."""
+        """Change fields of the copy's record, and save it for the next worker."""
         record = self.record._replace(**changes)
         if record != self.record and not self._is_closed:
             self.record = record
             self._parts.records.set_copy(self.ino, record)
 
     def use(self) -> None:
-        """Follow the file from now on. It must be open."""
+        """Mark the copy as in use, which keeps its file open. The file must already be open."""
         self._fh = self._fh or self._parts.table.share(self._file)
 
     def rest(self) -> None:
-        """Stop following the file. The copy must not be busy."""
+        """Mark the copy as no longer in use, and release its file. The copy must not be busy."""
         fh, self._fh = self._fh, 0
         self._parts.table.release(self.ino, fh)
 
-    def doubt(self) -> None:
+    def invalidate_layout(self) -> None:
+        """Make the next round read the file's layout again."""
         self._version = None
         self._update_fence()
 
     def _update_fence(self) -> None:
-        """Record the fence for the next worker. Without an exposure it concerns no mapping, so take a new handle."""
+        """Record for the next worker whether the copy is fenced.
+
+        If the copy is not exposed, a fence affects no mapping, so a fenced handle is replaced with a new one.
+        """
         self.note(is_fenced=self.is_fenced, cluster=self._parts.cluster)
         if self._has_fenced_handle and not self.local.is_exposed:
-            fenced, self._fh = self._fh, self._parts.table.share(self._file)
-            self._parts.table.release(self.ino, fenced)
+            fenced_fh, self._fh = self._fh, self._parts.table.share(self._file)
+            self._parts.table.release(self.ino, fenced_fh)
 
     def written(self, start: int, end: int) -> None:
         """Mark a range that a program on this mount has written as missing from the copy."""
@@ -192,7 +199,7 @@ class LocalCopy:
         self._parts.start(self._close(unregister))
 
     async def _close(self, unregister: Callable[[int], None]) -> None:
-        async with self._turn:
+        async with self._lock:
             self.rest()
             await self._parts.in_thread(partial(unregister, self.record.backing))
             await self._parts.in_thread(self.local.close)
@@ -200,29 +207,30 @@ class LocalCopy:
     # rounds
 
     def follow(self) -> asyncio.Future[bool]:
-        """A round that begins after this call. Its result: whether it succeeded."""
+        """Schedule a round that begins after this call. Returns a future for whether it succeeded."""
         if self._next_round is None:
             self._next_round = self._parts.start(self._follow())
         return asyncio.shield(self._next_round)
 
     async def caught_up(self) -> bool:
-        """Wait until the copy has all changes that the mount knows now. False: it could not get them."""
+        """Wait until the copy has all changes that the mount knows of now. Returns False if the update failed."""
         return self.is_current or await self.follow()
 
     async def _follow(self) -> bool:
-        async with self._turn:
+        async with self._lock:
+            # Later callers need a new round, because this one may miss their changes.
             self._next_round = None
             try:
                 await self._round()
             except (FsError, OSError) as error:
-                self._complain("cannot update a passthrough copy; its open descriptors may show old data", error)
+                self._log_once("cannot update a passthrough copy; its open descriptors may show old data", error)
                 return False
-            self._complaint = ""
+            self._last_error = ""
             return True
 
-    def _complain(self, message: str, error: Exception | str) -> None:
-        if self.is_in_use and not self._is_closed and message != self._complaint:
-            self._complaint = message
+    def _log_once(self, message: str, error: Exception | str) -> None:
+        if self.is_in_use and not self._is_closed and message != self._last_error:
+            self._last_error = message
             _log.error(message, ino=self.ino, why=str(error))
 
     async def _round(self) -> None:
@@ -233,7 +241,7 @@ class LocalCopy:
                 self._is_behind, self.is_filled = False, True
                 return
             self._version = None
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_S)
         raise FsError(errno.EAGAIN, "the file changes faster than it can be copied")
 
     def _require_open(self) -> None:
@@ -241,7 +249,7 @@ class LocalCopy:
             raise FsError(errno.ECANCELED, "the copy is no longer needed")
 
     async def _compare(self) -> bool:
-        """Find the ranges that the copy lacks. False: the file changed meanwhile."""
+        """Find the ranges that the copy lacks. Returns False if the file changed in the meantime."""
         cache = self._parts.cache
         if self._file.stale:
             await cache.watch_file(self.ino)
@@ -253,62 +261,71 @@ class LocalCopy:
             self._require_open()
             if layout is None:
                 return False
-            self._take(layout)
+            self._adopt_layout(layout)
             self._version = data_version_of(attr)
         if self._is_damaged:
-            self._lacks([(0, self._file.data.size)])
+            self._mark_missing([(0, self._file.data.size)])
             self.local.mark_untouched()
+        # These ranges were copied from dirty data, which has since been committed or lost. Copy them again, or the copy could
+        # keep bytes that the file never got.
         if self._unstored and not self._file.dirty:
-            self._lacks(self._unstored)
+            self._mark_missing(self._unstored)
             self._unstored = []
         return True
 
-    def _take(self, layout: FileLayout) -> None:
+    def _adopt_layout(self, layout: FileLayout) -> None:
+        """Switch to a new layout, and mark the ranges in which it differs from the old one as missing."""
         old, file = self._layout, self._file
         if old is None:  # the ranges that an earlier worker had yet to copy are not known
             if layout.digest() != self.record.digest or file.dirty:
-                self._lacks([(0, file.data.size)])
+                self._mark_missing([(0, file.data.size)])
                 self._unstored = [(0, file.data.size)] if file.dirty else []
         elif not self.is_filled and not old.size:
             self._missing = [(start, end, False) for start, end in differences(old, layout)]
         elif layout != old:
-            self._lacks(differences(old, layout))
+            self._mark_missing(differences(old, layout))
         self._layout = layout
 
-    def _lacks(self, ranges: list[Range]) -> None:
-        """Mark ranges in which the copy differs from the file, as its size may too. ESTALE if the copy is not in use."""
+    def _mark_missing(self, ranges: list[Range]) -> None:
+        """Mark the copy as outdated, and these ranges as missing. Raises ESTALE if the copy is not in use.
+
+        The list may be empty if only the file's size has changed.
+        """
         if not self.is_in_use:
             raise FsError(errno.ESTALE, "the copy differs from the file")
         self.note(digest=CHANGING)
         self._missing += [(start, end, False) for start, end in ranges]
 
     async def _copy_missing(self) -> bool:
-        """Copy the missing ranges in order, so no reader gets zeros for bytes to come. False if the file changed meanwhile."""
+        """Copy the missing ranges. Returns False if the file changed in the meantime.
+
+        They are copied in ascending order. Otherwise the copy would grow with holes, and readers would get zeros.
+        """
         layout, local = self._layout, self.local
         assert layout is not None
-        if not self._still_has(layout):
+        if not self._is_layout_current(layout):
             return False
         size, missing = self._file.data.size, _in_order(self._missing)
         fits = self._reserve(self.ino, size)
         limit = size if fits else local.size
-        left = [(start, min(end, limit), is_own) for start, end, is_own in reversed(missing) if start < limit]
+        remaining = [(start, min(end, limit), is_own) for start, end, is_own in reversed(missing) if start < limit]
         self._missing = [(max(start, limit), end, is_own) for start, end, is_own in missing if end > limit and not fits]
         try:
             if local.size > size:
                 await self._parts.in_thread(partial(local.resize, size))
-            while left:
-                start, end, is_own = left[-1]
+            while remaining:
+                start, end, is_own = remaining[-1]
                 stop = min(end, start - start % _STEP_BYTES + _STEP_BYTES)
                 data = await self._read(start, stop)
-                if not self._still_has(layout):  # the next comparison could not tell what these bytes are
+                if not self._is_layout_current(layout):  # these bytes may belong to another layout than the one compared
                     return False
                 if is_own:
                     self._unstored = merged([*self._unstored, (start, stop)])
                 await self._parts.in_thread(partial(_write, local, start, data, is_own))
                 self._require_open()
-                left[-1:] = [(stop, end, is_own)] if stop < min(end, self._file.data.size) else []
+                remaining[-1:] = [(stop, end, is_own)] if stop < min(end, self._file.data.size) else []
         finally:
-            self._missing += left
+            self._missing += remaining
         if not fits:
             raise _NoSpace(errno.ENOSPC, "the file has outgrown its copy; raise --passthrough, or free space on the disk")
         if local.size < layout.size:
@@ -321,8 +338,8 @@ class LocalCopy:
         self._require_open()
         return list(await result_of(self._file.data.read(start, end - start)))
 
-    def _still_has(self, layout: FileLayout) -> bool:
-        """Whether the data path reads that layout. During a truncation on this mount it has the new size already."""
+    def _is_layout_current(self, layout: FileLayout) -> bool:
+        """Whether the data path still reads this layout. A truncation on this mount changes the size before the version."""
         self._require_open()
         data = self._file.data
         return data.version == self._version and data.size >= layout.size
@@ -330,21 +347,24 @@ class LocalCopy:
     # writes through mappings
 
     async def expose(self) -> None:
-        """Call this before a program gets a descriptor with which it could map the copy for writing. Raises FsError."""
+        """Start to detect writes through mappings. Raises FsError.
+
+        Call this before a program gets a descriptor with which it could map the copy for writing.
+        """
         await asyncio.shield(self._parts.start(self._expose()))
 
-    async def _round_within(self) -> None:
-        """Run a round for the bytes that the copy has room for. No mapping can write to the others."""
+    async def _round_ignoring_no_space(self) -> None:
+        """Run a round, and accept that the copy has no room to grow. No mapping can write beyond its end."""
         with contextlib.suppress(_NoSpace):
             await self._round()
 
     async def _expose(self) -> None:
-        async with self._turn:
+        async with self._lock:
             try:
                 if self._is_damaged:
-                    await self._round_within()
+                    await self._round_ignoring_no_space()
                 self._update_fence()
-                if self.is_fenced:  # new mappings could not be told from the old ones
+                if self.is_fenced:  # new mappings could not be distinguished from the old ones
                     raise FsError(errno.EIO, FENCED)
                 if not self.local.is_exposed:
                     await self._parts.in_thread(self.local.expose)
@@ -353,26 +373,28 @@ class LocalCopy:
             self.note(is_exposed=True)
 
     async def read(self, offset: int, size: int) -> bytes:
-        """Bytes of the copy, with the changes of mappings."""
-        async with self._turn:
+        """Read bytes from the copy, including the changes made through mappings."""
+        async with self._lock:
             return await self._parts.in_thread(partial(self.local.read, offset, size))
 
     def write_back(self, is_last: Callable[[], bool] = lambda: False) -> asyncio.Future[bool]:
-        """Write the changes of mappings to the file. If `is_last` says that no more can come, store them, and end the exposure.
-        The result: whether that succeeded."""
+        """Write the changes of mappings to the file. Returns a future for whether that succeeded.
+
+        If `is_last()` reports that no more changes can come, also sync the file and end the exposure.
+        """
         return asyncio.shield(self._parts.start(self._write_back(is_last)))
 
     async def _write_back(self, is_last: Callable[[], bool]) -> bool:
-        async with self._turn:
+        async with self._lock:
             if self._is_closed or not self.local.is_exposed:
                 return True
-            ends = is_last()
+            is_final = is_last()
             self._update_fence()
             try:
-                if ends or self.local.is_touched:  # a write can escape `is_touched`, so the last pass always compares
-                    await self._round_within()
+                if is_final or self.local.is_touched:  # a write can escape `is_touched`, so the last pass always compares
+                    await self._round_ignoring_no_space()
                     await self._write_changed()
-                if ends:
+                if is_final:
                     storing = None if self.is_fenced else self._parts.table.fsync(self.ino, self._fh, False)
                     if storing is not None:
                         await storing
@@ -380,33 +402,33 @@ class LocalCopy:
                     self.local.end_exposure()
                     self._update_fence()
             except (FsError, OSError) as error:
-                self._complain("cannot store data that was written through a mapping; trying again", error)
+                self._log_once("cannot store data that was written through a mapping; trying again", error)
                 return False
             return True
 
     async def _write_changed(self) -> None:
         for offset in range(0, self.local.size, _STEP_BYTES):
             for base, segment in await self._parts.in_thread(partial(self.local.changed, offset, _STEP_BYTES)):
-                data = memoryview(segment)[: max(self._file.data.size - base, 0)]  # the file may have been cut meanwhile
+                data = memoryview(segment)[: max(self._file.data.size - base, 0)]  # the file may have shrunk meanwhile
                 if not data:
                     return
                 if self.is_fenced:
-                    self._complain("discarding data that was written through a mapping", FENCED)
+                    self._log_once("discarding data that was written through a mapping", FENCED)
                     self._parts.records.note_loss()
-                    self._lacks([(base, base + len(data))])
+                    self._mark_missing([(base, base + len(data))])
                     self.local.accept(base, segment)  # so that the next round overwrites it
                     continue
                 self._unstored = merged([*self._unstored, (base, base + len(data))])
                 self.note(digest=CHANGING)
-                wanted = len(data)
-                if await result_of(self._parts.io.write(self.ino, self._fh, base, data, True)) < wanted:
+                length = len(data)
+                if await result_of(self._parts.io.write(self.ino, self._fh, base, data, True)) < length:
                     raise FsError(errno.EDQUOT)
                 self.local.accept(base, segment)
 
 
 def _in_order(missing: list[tuple[int, int, bool]]) -> list[tuple[int, int, bool]]:
-    kinds = ((is_own, merged(one[:2] for one in missing if one[2] == is_own)) for is_own in (False, True))
-    return sorted((start, end, is_own) for is_own, ranges in kinds for start, end in ranges)
+    by_origin = ((is_own, merged(span[:2] for span in missing if span[2] == is_own)) for is_own in (False, True))
+    return sorted((start, end, is_own) for is_own, ranges in by_origin for start, end in ranges)
 
 
 def _write(local: CopyFile, offset: int, pieces: list[Any], overrides: bool) -> None:

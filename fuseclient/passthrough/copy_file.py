@@ -23,16 +23,19 @@ from keelfs.base.local_files import open_fd
 
 SEGMENT_BYTES: Final = 64 << 10
 _DIGEST_BYTES: Final = 16
-_OF_ZEROS: Final = bytes(_DIGEST_BYTES)  # so holes in the copy are holes in the file of digests
-_OF_NOTHING: Final = b"\xff" * _DIGEST_BYTES
+_ZEROS_DIGEST: Final = bytes(_DIGEST_BYTES)  # so holes in the copy are holes in the file of digests
+_INVALID_DIGEST: Final = b"\xff" * _DIGEST_BYTES  # matches no data, so the segment keeps counting as changed
 #: Flags of open(2). The access mode 3 needs permission to read and write, and allows neither.
 FOR_KERNEL: Final = os.O_ACCMODE | os.O_DIRECT
 
 
 def _digest(segment: bytes) -> bytes:
-    """Hash a segment without trailing zeros, so growth changes nothing. A CRC would miss pages that hold their own CRC."""
+    """Hash a segment without its trailing zeros, so that extending the file does not change the digest.
+
+    A CRC would not do: it misses changes to pages that contain their own CRC.
+    """
     data = segment.rstrip(b"\0")
-    return hashlib.sha256(data).digest()[:_DIGEST_BYTES] if data else _OF_ZEROS
+    return hashlib.sha256(data).digest()[:_DIGEST_BYTES] if data else _ZEROS_DIGEST
 
 
 def _write_all(fd: int, data: bytes, offset: int) -> None:
@@ -72,13 +75,18 @@ class CopyFile:
         self._was_touched = False
 
     def for_kernel(self) -> contextlib.AbstractContextManager[int]:
-        """A descriptor to register, which counts as neither reader nor writer. The kernel opens the file with the flags of each
-        program, so the disk must support O_DIRECT."""
+        """Open a descriptor to register as the backing file. It counts as neither a reader nor a writer.
+
+        The kernel reopens the file with the flags of each program, so the disk must support O_DIRECT.
+        """
         return self._opened(FOR_KERNEL)
 
     def has_users(self, *, writers: bool = False) -> bool:
-        """Whether a program has the file open or mapped, or only `writers`. A mapping outlasts its FUSE handle, so only the
-        kernel knows: it refuses a file lease then. Do not ask while it may be opening the file: O_NONBLOCK would fail."""
+        """Return whether a program has the file open or mapped. With `writers`, only write access counts.
+
+        A mapping outlasts its FUSE handle, so this asks the kernel for a file lease, which it refuses for a file in use. Do not
+        call this while the kernel may be opening the file: the lease would make an open with O_NONBLOCK fail.
+        """
         try:
             fcntl.fcntl(self._fd, fcntl.F_SETSIG, signal.SIGURG)  # an open breaks the lease, and SIGIO would end the process
             fcntl.fcntl(self._fd, fcntl.F_SETLEASE, fcntl.F_RDLCK if writers else fcntl.F_WRLCK)
@@ -107,21 +115,23 @@ class CopyFile:
     def resize(self, size: int) -> None:
         with self._writing() as fd:
             if self._digests is not None and size < self.size:
-                whole, rest = divmod(size, SEGMENT_BYTES)
-                self._merge(fd, size - rest, rest, bytes(min(SEGMENT_BYTES - rest, self.size - size)), overrides=True)
-                os.ftruncate(self._digests, (whole + 1) * _DIGEST_BYTES)
+                full_segments, tail_bytes = divmod(size, SEGMENT_BYTES)
+                self._merge(
+                    fd, size - tail_bytes, tail_bytes, bytes(min(SEGMENT_BYTES - tail_bytes, self.size - size)), overrides=True
+                )
+                os.ftruncate(self._digests, (full_segments + 1) * _DIGEST_BYTES)
             os.ftruncate(fd, size)
 
-    def _merge(self, fd: int, base: int, at: int, data: bytes, overrides: bool) -> None:
-        """Write `data` at byte `at` of the segment that begins at `base`, and update the digest."""
-        old = self.read(base, SEGMENT_BYTES).ljust(at, b"\0")
+    def _merge(self, fd: int, base: int, offset: int, data: bytes, overrides: bool) -> None:
+        """Write `data` at byte `offset` of the segment that begins at `base`, and update the digest."""
+        old = self.read(base, SEGMENT_BYTES).ljust(offset, b"\0")
         is_changed = _digest(old) != self._digest_at(base)
-        if old[at : at + len(data)] != data and (overrides or not is_changed):
-            _write_all(fd, data, base + at)
+        if old[offset : offset + len(data)] != data and (overrides or not is_changed):
+            _write_all(fd, data, base + offset)
         if not is_changed:
-            self.accept(base, old[:at] + data + old[at + len(data) :])
+            self.accept(base, old[:offset] + data + old[offset + len(data) :])
         elif overrides:
-            self._set_digest(base, _OF_NOTHING)
+            self._set_digest(base, _INVALID_DIGEST)
 
     # writes through mappings
 
@@ -143,12 +153,12 @@ class CopyFile:
         return None
 
     def changed(self, offset: int, size: int) -> list[tuple[int, bytes]]:
-        """The changed segments of a range, with their offsets. The range begins with a segment."""
+        """Return (offset, bytes) of each segment in a range that a mapping has changed. `offset` must be segment-aligned."""
         segments = ((base, self.read(base, SEGMENT_BYTES)) for base in range(offset, offset + size, SEGMENT_BYTES))
         return [(base, data) for base, data in segments if data and _digest(data) != self._digest_at(base)]
 
     def accept(self, base: int, segment: bytes) -> None:
-        """Record a segment's bytes as those that the volume's file has now."""
+        """Record a segment's digest, so that these bytes no longer count as changed through a mapping."""
         self._set_digest(base, _digest(segment))
 
     def end_exposure(self) -> None:
@@ -157,7 +167,7 @@ class CopyFile:
 
     def _digest_at(self, base: int) -> bytes:
         assert self._digests is not None
-        return os.pread(self._digests, _DIGEST_BYTES, base // SEGMENT_BYTES * _DIGEST_BYTES) or _OF_ZEROS
+        return os.pread(self._digests, _DIGEST_BYTES, base // SEGMENT_BYTES * _DIGEST_BYTES) or _ZEROS_DIGEST
 
     def _set_digest(self, base: int, digest: bytes) -> None:
         assert self._digests is not None
@@ -169,10 +179,10 @@ class CopyFile:
             self._digests = None
             self._digests_path.unlink(missing_ok=True)
 
-    # the end
+    # cleanup
 
     def unlink(self) -> None:
-        """Free the name. This is quick, because the file is still open."""
+        """Remove the file's name. This is quick, because its blocks are freed only when it is closed."""
         self._path.unlink(missing_ok=True)
 
     def close(self) -> None:
@@ -190,4 +200,4 @@ class CopyFile:
                 os.utime(fd, ns=(0, 0))
 
     def _opened(self, flags: int) -> contextlib.AbstractContextManager[int]:
-        return open_fd(f"/proc/self/fd/{self._fd}", flags)  # works after somebody has emptied the cache directory
+        return open_fd(f"/proc/self/fd/{self._fd}", flags)  # works even if the cache directory was emptied

@@ -1,7 +1,7 @@
 """The directory with the copies of one mount: CACHE_DIR/copies/NAME. No other mount reads it.
 
 The mount locks it, and removes it at the end. Mounts also remove the directories of dead mounts: those that have neither a lock
-nor a recent modification time. The time protects a mount that is between two workers.
+nor a recent modification time. The time protects a mount during a takeover, when no worker holds the lock.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class CopyDirectory:
         self._renewing = threading.Lock()
 
     def renew(self) -> None:
-        """Create the directory if it is missing, and show that the mount lives. Raises OSError."""
+        """Create the directory if it is missing, and touch and lock it to show that the mount is alive. Raises OSError."""
         self.path.mkdir(0o700, parents=True, exist_ok=True)
         os.utime(self.path)
         with self._renewing:
@@ -44,12 +44,12 @@ class CopyDirectory:
 
     def available_bytes(self, free_share: float) -> int:
         """How much may be written, if this share of the disk is to stay free. Raises OSError."""
-        if not self.path.exists():  # somebody has emptied the cache directory
+        if not self.path.exists():  # the cache directory was emptied
             self.renew()
         return -shortage(self.path, free_share).size
 
     def sweep(self, now_s: float) -> None:
-        """Remove the directories of dead mounts. Blocks. `now_s`: since the epoch."""
+        """Remove the directories of dead mounts. Blocks. `now_s` is the Unix time."""
         for other in self.path.parent.glob("[0-9a-f]" * 2 * _NAME_BYTES):  # "copies" may also be a directory of the user
             with contextlib.suppress(OSError), open_fd(other, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as fd:
                 if os.fstat(fd).st_mtime < now_s - ABANDONED_S:

@@ -13,7 +13,7 @@ from keelfs.fuseclient.passthrough.records import PassthroughNotes
 
 
 class KernelHandles:
-    """Begins with the handles of earlier workers."""
+    """The backing file of each open handle, including the handles that earlier workers have opened."""
 
     def __init__(self, records: PassthroughNotes) -> None:
         self._records = records

@@ -41,33 +41,33 @@ class FileLayout(NamedTuple):
 
     def source(self, offset: int) -> tuple[int, int] | None:
         """The slice and the shift of a byte; None in a gap."""
-        at = bisect_right(self.pieces, offset, key=lambda piece: piece.start) - 1
-        return self.pieces[at][2:] if at >= 0 and offset < self.pieces[at].end else None
+        index = bisect_right(self.pieces, offset, key=lambda piece: piece.start) - 1
+        return self.pieces[index][2:] if index >= 0 and offset < self.pieces[index].end else None
 
 
 def differences(old: FileLayout, new: FileLayout) -> list[Range]:
-    """The ranges whose bytes may differ, if both files are continued with zeros."""
-    borders = sorted({at for piece in (*old.pieces, *new.pieces) for at in piece[:2]})
-    return merged((start, end) for start, end in pairwise(borders) if old.source(start) != new.source(start))
+    """The ranges whose bytes may differ, if both files are padded with zeros."""
+    boundaries = sorted({offset for piece in (*old.pieces, *new.pieces) for offset in piece[:2]})
+    return merged((start, end) for start, end in pairwise(boundaries) if old.source(start) != new.source(start))
 
 
 def merged(ranges: Iterable[Range]) -> list[Range]:
-    """The same bytes as sorted ranges that do not touch each other."""
-    found: list[Range] = []
+    """Sort the ranges, and merge those that overlap or touch."""
+    disjoint: list[Range] = []
     for start, end in sorted(ranges):
-        if found and start <= found[-1][1]:
-            found[-1] = (found[-1][0], max(end, found[-1][1]))
+        if disjoint and start <= disjoint[-1][1]:
+            disjoint[-1] = (disjoint[-1][0], max(end, disjoint[-1][1]))
         elif start < end:
-            found.append((start, end))
-    return found
+            disjoint.append((start, end))
+    return disjoint
 
 
 async def read_layout(service: MetaSliceService, ino: int) -> tuple[Attr, FileLayout | None]:
-    """The newest attributes, and their layout: None if the file changed between two requests. Raises FsError."""
+    """Fetch a file's attributes and layout. The layout is None if the file changed between two requests. Raises FsError."""
     pieces: list[LayoutExtent] = []
-    first, version = 0, None
+    first_chunk, version = 0, None
     while True:
-        attr, maps = await service.read(ino, first, CHUNKS_MAX)
+        attr, maps = await service.read(ino, first_chunk, CHUNKS_MAX)
         if version not in (None, data_version_of(attr)):
             return attr, None
         version, size = data_version_of(attr), size_of(attr)
@@ -76,8 +76,8 @@ async def read_layout(service: MetaSliceService, ino: int) -> tuple[Attr, FileLa
                 start = chunk * CHUNK_BYTES + extent.pos
                 if extent.slice != ZEROS and start < size:
                     pieces.append(LayoutExtent(start, min(start + extent.length, size), extent.slice, extent.off - start))
-        first += CHUNKS_MAX
-        if not maps and first * CHUNK_BYTES < size:
-            first = await service.next_chunk(ino, first)
-        if first * CHUNK_BYTES >= size:
+        first_chunk += CHUNKS_MAX
+        if not maps and first_chunk * CHUNK_BYTES < size:
+            first_chunk = await service.next_chunk(ino, first_chunk)
+        if first_chunk * CHUNK_BYTES >= size:
             return attr, FileLayout(size, tuple(pieces))

@@ -40,8 +40,10 @@ async def passing_through(
     cache_dir: Path,
     worker: Worker | None,
 ) -> AsyncIterator[None]:
-    """Enter this before the first request. After an exception the copies stay, for the next worker. `wrap` replaces the
-    operations of `files`."""
+    """Provide passthrough while the context is open. Enter it before the first request.
+
+    `wrap` installs a wrapper around the operations of `files`. After an exception, the copies are kept for the next worker.
+    """
     records = PassthroughNotes(None if worker is None else worker.records.notes)
     directory = _directory(records, limits, cache_dir, continues=worker is not None and worker.continues)
     if directory is None:
@@ -57,14 +59,14 @@ async def passing_through(
 
 
 def _registrar(driver: KernelDriver, worker: Worker | None) -> Registrar:
-    """Who registers backing files: the process that has mounted, if it offers that, or else this one."""
+    """Return a client of the broker if the process that has mounted runs one, and otherwise a direct registrar."""
     if worker is not None and (worker.directory / BROKER_SOCKET).is_socket():
         return BrokerClient(worker.directory)
     return KernelRegistrar(driver.fd)
 
 
 def _directory(records: PassthroughNotes, limits: CopyLimits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:
-    """The directory of the copies; None without passthrough. A successor continues it whatever its own options are."""
+    """Return the directory of the copies, or None without passthrough. A successor inherits it regardless of its options."""
     path = records.directory()
     if path is None and limits.total_bytes and continues:
         _log.warning("passthrough stays off until you mount again, because the takeover records do not mention it")

@@ -1,6 +1,6 @@
 """What the next worker of a mount must know about passthrough, as notes in the takeover records.
 
-The handles are noted here again: the takeover records drop those that have lost writes, but the kernel still counts them.
+Handles are noted separately here, because the main records drop a handle that has lost writes, while the kernel still has it.
 """
 
 from __future__ import annotations
@@ -14,19 +14,22 @@ from keelfs.fuseclient.takeover.notes import WorkerNotes
 
 _DIRECTORY: Final = b"passthrough"
 _LOSS: Final = b"pl"
-_COPY: Final = b"pc"  # then the inode
-_HANDLE: Final = b"ph"  # then the handle
+_COPY: Final = b"pc"  # followed by the inode
+_HANDLE: Final = b"ph"  # followed by the handle
 _NUMBER: Final = struct.Struct("<Q")
 _COPY_VALUE: Final = struct.Struct("<i??32s?I")
 _HANDLE_VALUE: Final = struct.Struct("<Qi")  # inode, backing file
 
-#: In place of a digest: the contents are not those of any layout.
+#: The digest of a copy whose contents match no committed layout.
 CHANGING: Final = bytes(32)
 
 
 class CopyRecord(NamedTuple):
-    """A copy's takeover note. `backing`: the kernel's number. `digest`: of the layout whose bytes the copy has.
-    `cluster`: `Parts.cluster` when `is_fenced` was decided."""
+    """The takeover note of one copy.
+
+    `backing` is the kernel's number of the backing file. `digest` is that of the layout whose bytes the copy has. `cluster` is
+    the value of `Parts.cluster` when `is_fenced` was last updated.
+    """
 
     backing: int
     is_warmed: bool
@@ -46,8 +49,8 @@ class PassthroughNotes:
 
     def directory(self) -> Path | None:
         """The directory in which earlier workers kept their copies, if any."""
-        found = self._inherited.get(_DIRECTORY)
-        return None if found is None else Path(os.fsdecode(found))
+        path = self._inherited.get(_DIRECTORY)
+        return None if path is None else Path(os.fsdecode(path))
 
     def copies(self) -> dict[int, CopyRecord]:
         """The records of the copies that earlier workers have made, by inode."""
@@ -80,5 +83,5 @@ class PassthroughNotes:
             self._notes.set(name, value)
 
     def _numbered(self, kind: bytes) -> dict[int, bytes]:
-        found = self._inherited.items()
-        return {_NUMBER.unpack(name[len(kind) :])[0]: value for name, value in found if name.startswith(kind)}
+        notes = self._inherited.items()
+        return {_NUMBER.unpack(name[len(kind) :])[0]: value for name, value in notes if name.startswith(kind)}

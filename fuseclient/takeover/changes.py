@@ -23,13 +23,18 @@ from keelfs.protos import meta_pb2 as pb
 #: Changes that a successor need not complete. It treats their seqs as answered.
 _DISPENSABLE: Final = changes_with(Successor.DROP)
 BATCH: Final = "run"
-_SEQS: Final = 1024  # the session's record is written again after this many changes
-_UNKNOWN: Final = pb.Response(errno=errno.EIO, detail="the session ended before the change was answered").SerializeToString()
+_RESERVED_SEQS: Final = 1024  # how many seqs each record of the session reserves in advance
+_UNKNOWN_OUTCOME: Final = pb.Response(
+    errno=errno.EIO, detail="the session ended before the change was answered"
+).SerializeToString()
 
 
 class SavedSession(NamedTuple):
-    """A session as the takeover records have it. No change has a higher seq than `last_seq`. `logged_seq`: of its latest
-    successful change, for Attach.logged_seqs."""
+    """A session as it is saved in the takeover records.
+
+    `last_seq` is an upper bound of the seqs in use. `logged_seq` is the seq of the latest successful change, for
+    Attach.logged_seqs.
+    """
 
     number: int
     last_seq: int
@@ -41,8 +46,12 @@ class SavedSession(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class RecordedChange:
-    """`response`: the answer under a lease. A commit covers the writes of `file` up to `mark`. A batch stands for its
-    `parts`, whose orders are `first` to `mark`."""
+    """A change that the service has not answered yet.
+
+    `order` is its position among the records, and `unique` the number of the kernel's request, or 0. `response` is the local
+    answer if the change was made under a lease. A commit covers the writes of `file` up to the order `mark`. A batch is sent in
+    place of its `parts`, whose orders range from `first` to `mark`.
+    """
 
     request: pb.Request
     kind: str
@@ -76,7 +85,7 @@ class RecordedChanges:
         self.sent: dict[int, RecordedChange] = {}  # by seq
         self.unsent: dict[int, RecordedChange] = {}  # made under a lease; by the id() of the request
         self.loss_slot: int | None = None
-        self._joined: list[pb.Request] = []  # the parts of the next batch
+        self._next_batch: list[pb.Request] = []  # the parts of the next batch
 
     # --- loading
 
@@ -85,14 +94,15 @@ class RecordedChanges:
         self.session = SavedSession._make((*kinds.SESSION_HEAD.unpack(record.head), self._slots.data(record.slot)))
         self._session_slot = record.slot
 
-    def load(self, found: list[SlotRecord]) -> None:
-        """Call this after loading the writes and outcomes. A change that was recorded again with its seq may be there twice."""
+    def load(self, records: list[SlotRecord]) -> None:
+        """Load the changes of earlier workers. Call this after loading the writes and the outcomes."""
         by_order: dict[int, RecordedChange] = {}
-        for record in sorted(found, key=lambda one: (one.order, kinds.CHANGE_HEAD.unpack_from(one.head))):
+        for record in sorted(records, key=lambda record: (record.order, kinds.CHANGE_HEAD.unpack_from(record.head))):
             seq, unique, mark, first = kinds.CHANGE_HEAD.unpack_from(record.head)
             request = pb.Request.FromString(self._slots.data(record.slot))
             file = self._writes.inherited.get(request.commit_slices.ino)
             response = record.head[kinds.CHANGE_HEAD.size :]
+            # A worker that died while it replaced a change's record has left both. Keep the one with the seq, which sorts last.
             if record.order in by_order:
                 self._drop(by_order[record.order])
             kind = request.WhichOneof("op") or ""
@@ -106,9 +116,14 @@ class RecordedChanges:
                 self.unsent[id(change.request)] = change
             if change.unique:
                 self._requests.expect(change.unique)
+            # A change under a lease has already taken effect. Record its outcome, or drop the writes that it commits, so that
+            # neither is applied a second time.
             if change.response:
                 self._took_effect(change, change.response)
-        orders, keys = [change.order for change in self.unsent.values()], list(self.unsent)
+        # The parts of a batch keep their own records, without a seq. Move them back into their batch, or they would be
+        # sent twice.
+        orders = [change.order for change in self.unsent.values()]
+        keys = list(self.unsent)
         for batch in [change for change in self.sent.values() if change.kind == BATCH]:
             covered = keys[bisect_left(orders, batch.first) : bisect_right(orders, batch.mark)]
             batch.parts = [self.unsent.pop(key) for key in covered if key in self.unsent]
@@ -116,8 +131,8 @@ class RecordedChanges:
     # --- the session
 
     def note_session(self, session: SavedSession) -> None:
-        """Record the session. It may use some seqs beyond `last_seq`, up to that of `self.session`."""
-        self._put_session(session._replace(last_seq=session.last_seq + _SEQS))
+        """Record the session, and reserve further seqs beyond its `last_seq`. `self.session.last_seq` is then the limit."""
+        self._put_session(session._replace(last_seq=session.last_seq + _RESERVED_SEQS))
 
     def note_logged(self, seq: int) -> None:
         """Record the session's latest successful change."""
@@ -125,12 +140,13 @@ class RecordedChanges:
             self._put_session(self.session._replace(logged_seq=seq))
 
     def _put_session(self, session: SavedSession) -> None:
+        # Write the new record before dropping the old one. Otherwise a crash in between would lose the session.
         slot = self._slots.put(kinds.SESSION, self._slots.next_order(), kinds.SESSION_HEAD.pack(*session[:5]), session.secret)
         self._drop_session()
         self.session, self._session_slot = session, slot
 
     def end_session(self) -> dict[int, int]:
-        """Drop the session with its changes. Returns the kernel's request for each seq."""
+        """Drop the session with its changes. Returns the number of the kernel's request for each unanswered seq."""
         self._drop_session()
         uniques = {seq: change.unique for seq, change in self.sent.items()}
         parts = [part for change in self.sent.values() for part in change.parts]
@@ -147,6 +163,7 @@ class RecordedChanges:
         self.session = self._session_slot = None
 
     def note_loss(self) -> None:
+        """Record that changes were lost, so that an fsync reports it even after a takeover."""
         if self.loss_slot is None:
             self.loss_slot = self._slots.put(kinds.LOSS, self._slots.next_order(), b"")
 
@@ -158,24 +175,29 @@ class RecordedChanges:
     # --- one change
 
     def made_here(self, request: pb.Request, response: pb.Response, waits: bool) -> None:
-        """Track a change that was applied under a lease. Unless it `waits` in the journal, `submitted` follows at once."""
+        """Track a change that was applied under a lease.
+
+        If it `waits` in the journal, it is recorded now, before the kernel gets its answer (invariant T2). Otherwise
+        `submitted` follows at once, and records it.
+        """
         change = self.unsent[id(request)] = self._new(request, request.WhichOneof("op") or "", request.id)
         change.response = response.SerializeToString()
         if waits:
             self._record(change)
 
     def join(self, requests: list[pb.Request]) -> None:
-        """Note that the next batch is sent in place of these changes, which have waited."""
-        self._joined = requests
+        """Note that the next batch is sent in place of these changes from the journal."""
+        self._next_batch = requests
 
     def submitted(self, request: pb.Request, unique: int) -> None:
         """Record a change to which the session has given its seq."""
         kind = request.WhichOneof("op") or ""
         if kind == BATCH:
             change = self._new(request, kind, 0)
-            change.parts = [self.unsent.pop(id(one)) for one in self._joined]
-            change.first, change.mark, self._joined = change.parts[0].order, change.parts[-1].order, []
-        elif request.at_ns:
+            change.parts = [self.unsent.pop(id(part)) for part in self._next_batch]
+            change.first, change.mark = change.parts[0].order, change.parts[-1].order
+            self._next_batch = []
+        elif request.at_ns:  # made under a lease, so `made_here` already tracks it
             change = self.unsent.pop(id(request))
         elif kind in _DISPENSABLE:
             return
@@ -186,21 +208,27 @@ class RecordedChanges:
         self._record(change)
 
     def answered(self, seq: int, response: pb.Response) -> None:
-        """Call this before the session acknowledges the seq: then the service forgets the result."""
+        """Update the records with the service's answer to a change.
+
+        Call this before the session acknowledges the seq. The service then forgets the result, so a successor could not get it
+        again.
+        """
         change = self.sent.pop(seq, None)
         if change is None:
             return
         if not response.errno:
-            for one in (*change.parts, change):  # a batch goes last: a successor would send the parts that it leaves
-                if one.unique in self._requests.open:
-                    self._took_effect(one, one.response or response.SerializeToString())
-                elif not one.response:  # under a lease, a commit's record has dropped its writes already
-                    self._took_effect(one, b"")
-                self._drop(one)
+            # Drop a batch after its parts. If the worker died in between, a successor would send any parts without a batch
+            # again. Likewise, save each outcome before dropping its change, or a resent request would repeat it (invariant T3).
+            for member in (*change.parts, change):
+                if member.unique in self._requests.open:
+                    self._took_effect(member, member.response or response.SerializeToString())
+                elif not member.response:  # under a lease, a commit's record has dropped its writes already
+                    self._took_effect(member, b"")
+                self._drop(member)
             return
-        if change.parts:  # the replay sends them
-            self._take_apart(change)
-        elif change.response:  # it is sent again, or set aside
+        if change.parts:  # the journal's replay sends the parts of a refused batch
+            self._split_batch(change)
+        elif change.response:  # the program has seen it succeed, so keep it until it is resent or set aside
             change.seq = 0
             self.unsent[id(change.request)] = change
             self._record(change)
@@ -209,8 +237,12 @@ class RecordedChanges:
             self._failed(change)
         self._drop(change)
 
-    def _take_apart(self, batch: RecordedChange) -> None:
-        """The parts were recorded before their pack was stored. They must refer to it now, because later commits join it."""
+    def _split_batch(self, batch: RecordedChange) -> None:
+        """Turn the parts of a refused batch back into unsent changes.
+
+        Their commits were recorded before the pack was stored. They are recorded again with a reference to the pack, because
+        later commits join that pack.
+        """
         files = [step.create_file for step in batch.request.run.steps]
         packed = {file.ino: file.data for file in files if file.HasField("data") and not file.data.data}
         for part in batch.parts:
@@ -222,7 +254,7 @@ class RecordedChanges:
                 self._record(part)
 
     def set_aside(self, requests: list[pb.Request]) -> None:
-        """Drop those of these changes that are unsent, and note the loss: they will never be applied."""
+        """Drop the unsent changes among `requests`, which will never be applied, and record the loss."""
         for request in requests:
             if (change := self.unsent.pop(id(request), None)) is not None:
                 self.note_loss()
@@ -237,13 +269,16 @@ class RecordedChanges:
     def _record(self, change: RecordedChange) -> None:
         head = kinds.CHANGE_HEAD.pack(change.seq, change.unique, change.mark, change.first) + change.response
         kind = kinds.BATCH if change.kind == BATCH else kinds.CHANGE
+        # Write the new record before dropping the old one, so that a crash in between cannot lose the change.
         slot = self._slots.put(kind, change.order, head, change.request.SerializeToString())
         self._drop(change)
         change.slot = slot
+        # A successor will send this commit, so the writes that it covers must not be replayed as well (invariant T4).
         if change.response and change.file is not None:
             self._took_effect(change, b"")
 
     def _took_effect(self, change: RecordedChange, response: bytes) -> None:
+        """Drop the writes that a commit covers, or save any other change's outcome for the kernel's request."""
         if change.file is not None:
             change.file.committed(change.mark, append=change.request.commit_slices.append)
         elif change.unique:
@@ -253,7 +288,9 @@ class RecordedChanges:
         """Record that a change is lost, or that its outcome is unknown."""
         if change.response:
             self.note_loss()
-        self._requests.keep(change.unique, self.prefix + change.kind, _UNKNOWN, again=True, is_inherited=change.is_inherited)
+        self._requests.keep(
+            change.unique, self.prefix + change.kind, _UNKNOWN_OUTCOME, again=True, is_inherited=change.is_inherited
+        )
 
     def _drop(self, change: RecordedChange) -> None:
         if change.slot is not None:

@@ -1,9 +1,9 @@
 """A worker as its holder sees it: a forked process that reports over a socket, one JSON object per message.
 
 {"mounted": true}                           with the FUSE descriptor
-{"continues": false, "modules": [...]}      it serves
+{"continues": false, "modules": [...]}      the worker is serving
 {"exit_code": 0}                            the mount has ended
-{"error": "...", "exit_code": 11}           it cannot serve
+{"error": "...", "exit_code": 11}           the worker cannot serve
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 class Child:
-    """A worker as its holder sees it. `exit_code`: set when the mount has ended. `error`: why the worker could not serve."""
+    """The holder's handle on a worker process.
+
+    `exit_code` is set when the mount has ended, and `error` when the worker has reported that it cannot serve.
+    """
 
     def __init__(
         self,
@@ -40,26 +43,26 @@ class Child:
         *,
         dies_with_parent: bool,
     ) -> None:
-        """Fork. The child calls `make`, then `serve`."""
+        """Fork a worker. The child process calls `make`, and passes the result to `serve`."""
         self.serves = self.continues = self.was_signalled = False
         self.signalled_s = 0.0
         self.exit_code: int | None = None
         self.error: ClientError | None = None
         self._modules: list[str] = []
         self._is_closed = False
-        self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent = os.getpid()
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signals.stopping())  # the child must not run the holder's handlers
+        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals.stopping())  # the child must not run the holder's handlers
         self.pid = os.fork()
         if not self.pid:
             self.channel.close()
-            _run(theirs, make, serve, parent if dies_with_parent else 0)
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-        theirs.close()
+            _run(child_end, make, serve, parent if dies_with_parent else 0)
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
+        child_end.close()
         self.channel.setblocking(False)
 
     def receive(self) -> int | None:
-        """Take the waiting messages. Returns the FUSE descriptor, if one came."""
+        """Process the worker's pending messages. Returns the FUSE descriptor if one of them carried it."""
         fd = None
         with contextlib.suppress(BlockingIOError):
             while not self._is_closed:
@@ -78,10 +81,12 @@ class Child:
         return fd
 
     def is_alive(self) -> bool:
-        """Whether the worker runs. A killed one may keep its end of the channel until the next serves (worker_lock.py)."""
+        """Reap exited children, and return whether the worker is still running."""
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
+        # The end of the channel is not enough: a killed worker may keep it open until its successor serves (worker_lock.py). A
+        # zombie's last messages must be read first, because they may carry its exit code or its error.
         if self._is_closed or (self._is_zombie() and not self._has_message()):
             self.channel.close()
             return False
@@ -101,7 +106,7 @@ class Child:
             return False
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Ask the worker to end, once."""
+        """Send the worker a signal that asks it to exit. Only the first call has an effect."""
         if not self.was_signalled:
             self.was_signalled, self.signalled_s = True, time.monotonic()
             self._signal(number)
@@ -128,13 +133,14 @@ def _run(
     serve: Callable[[Worker], int],
     parent: int,
 ) -> NoReturn:
-    """Run a worker in the forked child, and exit. `parent`: the process with which the worker dies, or 0."""
+    """Run a worker in the forked child, and exit. Unless `parent` is 0, the worker is killed when that process dies."""
     try:
         for number in signals.stopping():
             signal.signal(number, signal.SIG_DFL)
         signals.prepare()
         if parent:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+            # If the parent died before the prctl call, the signal will never come.
             if os.getppid() != parent:
                 os._exit(ExitCode.FAILURE)
         send_to_holder(channel, {"exit_code": serve(make(channel))})

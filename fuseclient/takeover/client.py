@@ -1,6 +1,6 @@
 """Adds a session's changes to the takeover records, and resumes the session of an earlier worker.
 
-To the servers, a takeover is a lost connection: the session comes back, names its open files, and repeats its changes.
+To the servers, a takeover is a lost connection: the session reconnects, reports its open files, and resends its changes.
 """
 
 from __future__ import annotations
@@ -30,18 +30,23 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 _Answer = asyncio.Future[pb.Response]
 
 _OPENING: Final = sorted(changes_that(Does.OPEN))
-#: Changes that a request of the kernel must make only once. Commits have writes.py; locking again changes nothing.
+#: Changes that a request of the kernel must make only once. Commits are covered by writes.py, and locking is idempotent.
 _ONCE: Final = changes_with(Successor.ONCE)
 #: How long files that an earlier worker has created stay open for the requests that the kernel sends again.
 _CREATED_S: Final = 10.0
 
 
 class RecordedSession(Session):
-    """A session that a successor can resume. Until a change is submitted, its `id` is the number of the kernel's request, or 0.
+    """A session that a successor can resume.
 
-    `is_on_trial`: a new holder may have been given other servers than the mount's. If those do not know the session, no lock
-    may be lost. So until the first attach, an expiry is recorded only as WAKING. `was_dormant`: the session has expired, and no
-    earlier worker has dealt with that."""
+    Until a change is submitted, its `id` holds the number of the kernel's request, or 0.
+
+    `is_on_trial` means that the previous holder continues if this worker fails. A new holder may have been given the wrong
+    servers, which do not know the session, and that must not cost the mount its locks. So until the first successful attach, an
+    expiry is only recorded as WAKING.
+
+    `was_dormant` is true if the session has expired, and no earlier worker has handled that.
+    """
 
     def __init__(self, records: VolumeRecords, *, is_on_trial: bool) -> None:
         super().__init__(FrameLimits())
@@ -56,26 +61,32 @@ class RecordedSession(Session):
         self.id, self.secret = saved.number, saved.secret
         self._logged.append(saved.logged_seq)
         sent, queued = self._changes.sent, []
-        self._conditions = {ino: seen for ino, (seen, _) in self._records.conditions.items()}
+        self._conditions = {ino: index for ino, (index, _) in self._records.conditions.items()}
+        # Submit each change with its original seq, so that the service recognizes it and does not apply it twice. It counts as
+        # sent, because the earlier worker may have sent it.
         for seq, change in sorted(sent.items()):
             self._last_seq = seq - 1
             queued.append((change.request, super().submit(change.request, change=True)))
             self._pending[change.request.id].sent = True
+        # Continue above every seq that the earlier worker may have used. A reused seq would get an older change's result.
         self._last_seq = saved.last_seq
+        # Seqs without a record count as answered. Otherwise `acked_seq` could never advance past them.
         self.acked_seq = min(sent, default=saved.last_seq + 1) - 1
         self._answered = set(range(self.acked_seq + 1, saved.last_seq + 1)) - sent.keys()
         unsent = [change.request for change in self._changes.unsent.values()]
-        if any(request.seq for request in unsent):  # the service has refused one, so all wait for a replay
+        if any(request.seq for request in unsent):  # the service has refused one, so the journal must replay them all
             return queued
         for request in unsent:
-            request.after = next((one.seq for one, _ in reversed(queued) if one.at_ns), 0)
+            request.after = next((earlier.seq for earlier, _ in reversed(queued) if earlier.at_ns), 0)
             queued.append((request, self.submit(request, change=True)))
         return queued
 
     def accepted(self, attached: pb.Attached) -> None:
+        # These servers have accepted the session, so its expiry was real. Drop the locks that `expire` has kept.
         if self.was_dormant and self._is_on_trial:
             self._records.lose_locks()
-        # Under a lease, writes were recorded before the service gave versions to the changes that came before them.
+        # Under a lease, a write can be recorded before the service has given versions to the changes that preceded it. Raise
+        # the conditions past those changes, or the mount's own commits would count as conflicts.
         self._set_conditions({ino: max(self._conditions.get(ino, 0), attached.leased_until) for ino in self._unrecorded})
         self._unrecorded.clear()
         self._records.end_waking()
@@ -86,9 +97,12 @@ class RecordedSession(Session):
 
     def expire(self, error: FsError) -> None:
         self.was_dormant = True
+        # Record the expiry before the session is woken. Otherwise a successor could find the session open, and assume that it
+        # still has its locks.
         self._records.begin_waking()
         if not self._is_on_trial:
             self._records.lose_locks()
+        # Other mounts may have written these files since the expiry. The inherited writes must not overwrite their data.
         inherited = self._records.writes.inherited
         self._unrecorded = inherited.keys() - self._records.conditions.keys()
         super().make_conditional(
@@ -97,12 +111,15 @@ class RecordedSession(Session):
         super().expire(error)
 
     def make_conditional(self, conditions: dict[int, int]) -> None:
-        """Record conditions; the stricter of two stays. A successor has read newer versions than the writes were based on."""
-        self._set_conditions({ino: min(seen, self._conditions.get(ino, seen)) for ino, seen in conditions.items()})
+        """Set and record the conditions of commits. If a file already has one, keep the stricter.
+
+        A successor has read newer versions than the inherited writes were based on, so its own conditions would miss conflicts.
+        """
+        self._set_conditions({ino: min(index, self._conditions.get(ino, index)) for ino, index in conditions.items()})
 
     def _set_conditions(self, conditions: dict[int, int]) -> None:
-        for ino, seen in conditions.items():
-            self._records.set_condition(ino, seen)
+        for ino, index in conditions.items():
+            self._records.set_condition(ino, index)
         super().make_conditional(conditions)
 
     def make_unconditional(self, ino: int) -> None:
@@ -118,16 +135,20 @@ class RecordedSession(Session):
         answer: _Answer | None = None,
         asked_s: float = 0.0,
     ) -> _Answer:
+        # Save the number of the kernel's request, because `submit` replaces the ID.
         unique = request.id
         future = super().submit(request, change=change, deadline_s=deadline_s, answer=answer, asked_s=asked_s)
         if change and request.id in self._pending:
             saved = self._changes.session
+            # Reserve more seqs before this change is sent, or a successor could use its seq again.
             if saved is not None and request.seq > saved.last_seq:
                 self._changes.note_session(saved._replace(last_seq=request.seq))
             self._changes.submitted(request, unique)
         return future
 
     def take(self, responses: Iterable[pb.Response], now_s: float = 0.0) -> None:
+        # Update the records before `take` lets the session acknowledge these seqs. EINPROGRESS is not a final answer: the
+        # change is sent again with the same seq, so its record must stay.
         if self._changes.sent:
             for response in responses:
                 pending = self._pending.get(response.id)
@@ -143,19 +164,22 @@ class RecordedSession(Session):
         super().give_up(id, error)
 
     def end(self, error: FsError, *, go_on: bool = False) -> None:
-        seqs = {number: pending.seq for number, pending in self._pending.items()}
+        seqs = {request_id: pending.seq for request_id, pending in self._pending.items()}
         uniques = self._records.end_session()
         self._unrecorded.clear()
         super().end(error, go_on=go_on)
-        for number, pending in self._pending.items():
-            if pending.seq:  # moved on to the next session
+        for request_id, pending in self._pending.items():
+            if pending.seq:  # the change was carried over to the next session, so record it with its new seq
                 (raw,) = pb.ClientFrame.FromString(pending.raw).requests
-                self._changes.submitted(pb.Request.FromString(raw), uniques.get(seqs[number], 0))
+                self._changes.submitted(pb.Request.FromString(raw), uniques.get(seqs[request_id], 0))
 
 
 class RecordedClient(MetaClient):
-    """Answers a change from the records if the kernel repeats a request for which an earlier worker has made it.
-    `drop_caches` is called first, because that answer may be out of date."""
+    """A client that does not repeat the changes of an earlier worker.
+
+    If the kernel resends a request whose change was already made, the recorded outcome is returned. `drop_caches` is called
+    first, because that outcome may be out of date.
+    """
 
     def __init__(
         self, records: VolumeRecords, url: VolumeUrl, name: str, session: Session, **options: Unpack[ConnectOptions]
@@ -167,35 +191,40 @@ class RecordedClient(MetaClient):
         self._due: list[tuple[_Answer, pb.Response]] = []
 
     def change(self, request: pb.Request) -> _Answer:
-        """Make a change, unless it is repeated. A new one gets the number of the kernel's request, for RecordedSession."""
-        unique, kind, requests = CURRENT.get(), request.WhichOneof("op"), self._records.requests
-        is_own = kind in _ONCE
-        request.id = unique if is_own else 0
-        first = requests.repeated(unique, f"{self._records.changes.prefix}{kind}") if is_own and requests.earlier else None
-        if first is None:
+        """Make a change, or return its recorded outcome if an earlier worker has made it for the same request."""
+        unique = CURRENT.get()
+        kind = request.WhichOneof("op")
+        requests = self._records.requests
+        is_once_only = kind in _ONCE
+        request.id = unique if is_once_only else 0  # for `RecordedSession.submit`
+        outcome = None
+        if is_once_only and requests.earlier:
+            outcome = requests.repeated(unique, f"{self._records.changes.prefix}{kind}")
+        if outcome is None:
             return super().change(request)
-        if kind in _OPENING and not first.errno:
-            self.session.hold(Attr(first.attr).ino)
+        # The session holds a file that a change has opened. This answer bypasses the session, so add the hold here.
+        if kind in _OPENING and not outcome.errno:
+            self.session.hold(Attr(outcome.attr).ino)
         answer: _Answer = self._loop.create_future()
         if not self._due:
-            self._loop.call_soon(self._answer)
-        self._due.append((answer, first))
+            self._loop.call_soon(self._deliver_outcomes)
+        self._due.append((answer, outcome))
         return answer
 
-    def _answer(self) -> None:
+    def _deliver_outcomes(self) -> None:
         due, self._due = self._due, []
         self.drop_caches()
-        for answer, first in due:
+        for answer, outcome in due:
             if answer.done():
                 continue
-            if first.errno:
-                answer.set_exception(FsError(first.errno, first.detail))
+            if outcome.errno:
+                answer.set_exception(FsError(outcome.errno, outcome.detail))
             else:
-                answer.set_result(first)
+                answer.set_result(outcome)
 
 
 class WorkerSession:
-    """Joins a MetaClient to the records. Call `attach` before using `meta`."""
+    """Connects a MetaClient to the records. Call `attach` before using `meta`."""
 
     def __init__(
         self, records: VolumeRecords, url: VolumeUrl, name: str, *, is_on_trial: bool, **options: Unpack[ConnectOptions]
@@ -216,12 +245,15 @@ class WorkerSession:
         if self._router is not None:
             self._record_leases(self._router)
         self._was_waking = records.waking_slot is not None
-        if self._was_waking:  # the session may be open again, without its locks
+        # An earlier worker died while it woke the session. The servers may show it as open, but its locks are lost.
+        if self._was_waking:
             self.session.expire(FsError(errno.EIO, "the session with the metadata service has expired"))
 
     async def attach(self) -> None:
-        """Begin a session, or resume the recorded one however long the servers take. Raises ClientError; on trial, also rather
-        than begin another session. It may be called again."""
+        """Start a session, or resume the recorded one, however long the servers take. It is safe to call this again.
+
+        Raises ClientError. On trial, it also raises if the recorded session cannot be resumed, instead of starting a new one.
+        """
         if self._is_attached:
             return
         if self._saved is None:
@@ -257,17 +289,21 @@ class WorkerSession:
             for name, response in outcomes.items()
             if name in opening and response.attr
         ]
+        # Hold these files before attaching, so that they are reported as open. Otherwise the leader could free removed ones.
         for ino in (*records.inherited_inodes, *created):
             self.meta.hold(ino)
         return created
 
     def _release_created(self) -> None:
+        """Release the temporary holds on files that earlier workers have created, once no resent request can need them."""
         if self.meta.sender.error is not None:  # the session is over
             return
         if not self.meta.connected or not all(answer.done() for _, answer in self.inherited) or self._records.requests.earlier:
             self._releasing.set(_CREATED_S)
             return
-        for request, answer in self.inherited:  # the session holds what they have created; the leases release their own
+        # The session also holds the files that inherited changes have created. The lease code releases those made under a
+        # lease.
+        for request, answer in self.inherited:
             is_leased = self._router is not None and request.at_ns
             if request.WhichOneof("op") in _OPENING and not is_leased and answer.exception() is None:
                 self._created.append(Attr(answer.result().attr).ino)
@@ -278,18 +314,18 @@ class WorkerSession:
 
     def _record_leases(self, router: Router) -> None:
         """Record the changes under leases from now on, and give the router those of earlier workers."""
-        changes, leased = self._records.changes, router.journal
+        changes, journal = self._records.changes, router.journal
         router.on_change = changes.made_here
-        leased.on_batch = changes.join
-        leased.losses.on_reported = changes.loss_reported
-        leased.on_set_aside = changes.set_aside
+        journal.on_batch = changes.join
+        journal.losses.on_reported = changes.loss_reported
+        journal.on_set_aside = changes.set_aside
         answers = {id(request): answer for request, answer in self.inherited}
-        for one in sorted((*changes.sent.values(), *changes.unsent.values()), key=_place):
-            if one.request.at_ns:  # the service must have them before it gets the leases back
-                parts = [Made(part.request, part.attr) for part in (one.parts if one.kind == BATCH else [one])]
-                leased.adopt(one.request, parts, answers.get(id(one.request)))
+        for change in sorted((*changes.sent.values(), *changes.unsent.values()), key=_journal_position):
+            if change.request.at_ns:  # made under a lease, which must not be returned before the service has the change
+                parts = [Made(part.request, part.attr) for part in (change.parts if change.kind == BATCH else [change])]
+                journal.adopt(change.request, parts, answers.get(id(change.request)))
 
 
-def _place(change: RecordedChange) -> int:
-    """Where a change is in the journal."""
+def _journal_position(change: RecordedChange) -> int:
+    """Return the key that sorts changes in the order of the journal. A batch sorts with its last part."""
     return change.mark if change.kind == BATCH else change.order

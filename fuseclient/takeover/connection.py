@@ -1,7 +1,8 @@
-"""The mount's connection to the kernel: what was negotiated at INIT, and the requests that a dead worker had in hand.
+"""The mount's connection to the kernel: what was negotiated at INIT, and the requests that a dead worker left unanswered.
 
-A descriptor does not tell which mount it belongs to. But a new connection begins with INIT, so a worker reads one request
-first. If that is INIT, the state directory is left from another mount, or from before a reboot, and its contents do not count.
+A descriptor does not show which mount it belongs to. But a new connection begins with INIT, so a worker first reads one
+request. If that is INIT, the state directory is left over from another mount or from before a reboot, and its contents are
+ignored.
 """
 
 from __future__ import annotations
@@ -27,14 +28,18 @@ from keelfs.fuseclient.takeover.status import replace_file
 
 CONNECTION_FILE: Final = "connection.json"
 REQUEST_FILE: Final = "request"
-#: Follows a mount's source, before the snapshot's number.
+#: In the saved source of a mount without opens, this separates the directory from the snapshot's number.
 WITHOUT_OPENS: Final = " without opens, snapshot "
 _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class SavedConnection:
-    """The result of INIT. `source`: volume and directory. `reply`: in hex. `path`, `device`: of a mount that a worker made."""
+    """The saved result of INIT.
+
+    `source` is the volume and the directory, and `reply` is the answer to INIT in hex. `path` and `device` are set only if a
+    worker has made the mount itself.
+    """
 
     source: str
     minor: int
@@ -57,15 +62,18 @@ class SavedConnection:
 def load_saved(directory: Path) -> SavedConnection | None:
     """Load the saved connection; None if the file is missing or malformed. Fields of later releases are ignored."""
     try:
-        found = json.loads((directory / CONNECTION_FILE).read_text())
-        return SavedConnection(**{name: found[name] for name in SavedConnection.__slots__})
+        fields = json.loads((directory / CONNECTION_FILE).read_text())
+        return SavedConnection(**{name: fields[name] for name in SavedConnection.__slots__})
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
 
 class FuseConnection:
-    """A FUSE connection to continue. `saved`: None until INIT is answered. `first`: a request that was read and must be served.
-    `buffer`: shared memory that holds the last request read, for kernels that cannot send requests again."""
+    """A FUSE connection that a worker starts or continues.
+
+    `saved` is None until INIT is answered. `first` is a request that has already been read, and must still be served. `buffer`
+    is shared memory with the last request that was read, so that a successor can fail it on kernels that cannot resend.
+    """
 
     def __init__(self, directory: Path, fd: int) -> None:
         """Have the kernel send unanswered requests again. Raises OSError, and ClientError if the mount cannot be continued."""
@@ -76,13 +84,16 @@ class FuseConnection:
             os.posix_fallocate(file.fileno(), 0, BUFFER_BYTES)
             self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
         if self.saved is not None:
-            self._write(bytes.fromhex(self.saved.reply))  # the worker may have died just before this
+            # The earlier worker may have died between saving the reply to INIT and sending it. A duplicate is harmless.
+            self._write(bytes.fromhex(self.saved.reply))
             if self.resends:
                 self._write(_RESEND)
             else:
+                # This kernel cannot resend. Fail the request that the worker read last, or its caller would hang forever.
                 self.refuse(self._header.unique, is_lookup=self._header.opcode == Opcode.LOOKUP)
         self.first = self._read()
-        if self.first and self._header.opcode == Opcode.WRITE:  # the volume may be encrypted
+        # The buffer is a file and the volume may be encrypted, so do not leave the plaintext of a write in it.
+        if self.first and self._header.opcode == Opcode.WRITE:
             self.buffer[p.IN_HEADER.size : len(self.first)] = bytes(len(self.first) - p.IN_HEADER.size)
         if self.first and self._header.opcode == Opcode.INIT:
             (directory / CONNECTION_FILE).unlink(missing_ok=True)
@@ -111,12 +122,13 @@ class FuseConnection:
             raise
         reply = replies.body(header.unique, init_reply(init, agreed, options))
         self.saved = SavedConnection(source, *agreed, reply.hex(), path, device)
+        # Save before answering. The kernel sends INIT only once, so a successor has no other way to learn the result.
         replace_file(self._directory / CONNECTION_FILE, json.dumps(asdict(self.saved)))
         self._write(reply)
         return self.saved
 
     def refuse(self, unique: int, *, is_lookup: bool) -> None:
-        """Answer a request with an error, unless it has its answer."""
+        """Answer a request with an error. This has no effect if it was already answered."""
         if unique:
             self._write(replies.error(unique, KEEPS_NAME if is_lookup else errno.EIO))
 

@@ -18,16 +18,18 @@ from keelfs.base.local_files import open_fd
 
 HOLDER_SOCKET: Final = "holder.sock"
 SPARE_SOCKET: Final = "spare.sock"
-CONTROL_SOCKET: Final = "control.sock"  # holder.py
+CONTROL_SOCKET: Final = "control.sock"  # see holder.py
 UPGRADE: Final = b"upgrade"
-#: After a failed accept(2). The client goes on waiting, so the listener stays readable.
+#: The pause after a failed accept(2). The client stays queued and the listener readable, so a loop would otherwise spin.
 ACCEPT_PAUSE_S: Final = 0.1
 _FUSE_DEVICE: Final = os.makedev(10, 229)
 
 
 def listen(path: Path, *, owner: tuple[int, int] | None = None) -> socket.socket:
-    """A non-blocking socket at `path`, in place of any file there. Only its `owner` (user, group; by default this process's)
-    and root may connect. Raises OSError."""
+    """Listen on a non-blocking socket at `path`, replacing any file there. Raises OSError.
+
+    Only root and `owner` may connect. `owner` is a (uid, gid) pair, by default that of this process.
+    """
     with open_fd(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW) as directory, contextlib.ExitStack() as stack:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path.name, dir_fd=directory)
@@ -35,9 +37,9 @@ def listen(path: Path, *, owner: tuple[int, int] | None = None) -> socket.socket
         os.fchmod(listener.fileno(), 0o600)  # the file gets this mode
         listener.bind(f"/proc/self/fd/{directory}/{path.name}")
         if owner is not None:
-            bound = _open_socket(path)
-            stack.callback(os.close, bound)
-            os.chown(f"/proc/self/fd/{bound}", *owner)
+            socket_fd = _open_socket(path)
+            stack.callback(os.close, socket_fd)
+            os.chown(f"/proc/self/fd/{socket_fd}", *owner)
         listener.listen()
         listener.setblocking(False)
         return listener.dup()
@@ -45,7 +47,7 @@ def listen(path: Path, *, owner: tuple[int, int] | None = None) -> socket.socket
 
 def give(listener: socket.socket, fd: int) -> bool:
     """Send `fd` to a client that waits at the listener. Call this when the listener is readable. Never blocks or raises.
-    False: no client could be accepted."""
+    Returns False if no client could be accepted."""
     try:
         client, _ = listener.accept()
     except OSError:
@@ -57,25 +59,28 @@ def give(listener: socket.socket, fd: int) -> bool:
 
 
 def connect(path: Path, timeout_s: float) -> socket.socket:
-    """A connection to the socket at `path`, with a timeout for each call. Raises OSError."""
+    """Connect to the socket at `path`, with a timeout for each call. Raises OSError."""
     target = _open_socket(path)
-    line = socket.socket(socket.AF_UNIX)
+    connection = socket.socket(socket.AF_UNIX)
     try:
-        line.settimeout(timeout_s)
-        line.connect(f"/proc/self/fd/{target}")
+        connection.settimeout(timeout_s)
+        connection.connect(f"/proc/self/fd/{target}")
     except OSError:
-        line.close()
+        connection.close()
         raise
     finally:
         os.close(target)
-    return line
+    return connection
 
 
 def fetch(path: Path, timeout_s: float = 2.0) -> int | None:
-    """The descriptor that is served at `path`; the caller closes it. None: no process serves it, or it is not /dev/fuse."""
+    """Receive the FUSE descriptor that is served at `path`. The caller must close it.
+
+    Returns None if no process serves one, or if the descriptor is not /dev/fuse.
+    """
     try:
-        with connect(path, timeout_s) as line:
-            _, fds, _, _ = socket.recv_fds(line, 1, 1)
+        with connect(path, timeout_s) as connection:
+            _, fds, _, _ = socket.recv_fds(connection, 1, 1)
     except OSError:
         return None
     if len(fds) == 1 and _is_fuse(fds[0]):
@@ -94,15 +99,15 @@ def is_disconnected(fd: int) -> bool:
 
 
 def _is_fuse(fd: int) -> bool:
-    found = os.fstat(fd)
-    return stat.S_ISCHR(found.st_mode) and found.st_rdev == _FUSE_DEVICE
+    file_stat = os.fstat(fd)
+    return stat.S_ISCHR(file_stat.st_mode) and file_stat.st_rdev == _FUSE_DEVICE
 
 
 def _open_socket(path: Path) -> int:
-    """A descriptor that names the socket file. A file with several names may be another service's socket."""
+    """Open a socket file with O_PATH. Refuse one with several hard links, which may be another service's socket."""
     fd = os.open(path, os.O_PATH | os.O_NOFOLLOW)
-    found = os.fstat(fd)
-    if not stat.S_ISSOCK(found.st_mode) or found.st_nlink > 1:
+    file_stat = os.fstat(fd)
+    if not stat.S_ISSOCK(file_stat.st_mode) or file_stat.st_nlink > 1:
         os.close(fd)
         raise ConnectionRefusedError(f"{path} is not a socket")
     return fd

@@ -27,10 +27,12 @@ from keelfs.fuseclient.takeover.tree import RecordedTree
 
 #: A request gets EIO when this many workers in a row have died while they ran it.
 TRIES_MAX: Final = 10
-#: Or this many while it waited. That is rarely its fault: an fsync may wait for a slow store while workers are killed.
+#: A resent request gets EIO when its *blame* reaches this limit. A worker's death adds _BLAME_MAX // TRIES_MAX if the request
+#: was running, but only 1 if it was waiting. A waiting request is rarely the cause: an fsync may wait for a slow store while
+#: workers are killed.
 _BLAME_MAX: Final = 100
 
-_NUMBER: Final = p.UNIQUE_RESEND - 1
+_UNIQUE_MASK: Final = p.UNIQUE_RESEND - 1
 _unpack_start: Final = struct.Struct("<4xIQQ").unpack_from  # opcode, unique, node id
 _CREATING: Final = frozenset(map(int, (Opcode.CREATE, Opcode.TMPFILE)))
 _OPENING: Final = _CREATING | {int(Opcode.OPEN)}
@@ -45,7 +47,7 @@ _log = get_logger(__name__)
 
 
 class RecordingDriver(KernelDriver):
-    """Serves a connection whose INIT is answered."""
+    """A kernel driver that keeps takeover records. The connection's INIT must already be answered."""
 
     def __init__(
         self,
@@ -61,11 +63,13 @@ class RecordingDriver(KernelDriver):
         self._resends = connection.resends
         super().__init__(connection.fd, operations, options, mount=mount, meter=meter)
         if not self._resends:
+            # This kernel cannot resend. Read into shared memory, so that a successor can find the last request and fail it.
             self._read_into(connection.buffer)
-            self._senders = None  # a successor would know nothing of a request or an answer that a thread had
+            # Use no threads, because a successor could not find a request or an answer that one of them was handling.
+            self._senders = None
         self._connection = connection
         self._tree = tree
-        self._port.truncations = records.truncations()
+        self._ctx.truncations = records.truncations()
         self._recorded = records.requests
         self._continues = False
         self.instead_of_stop: Callable[[RecordingDriver], None] | None = None
@@ -73,23 +77,28 @@ class RecordingDriver(KernelDriver):
         self._opened_by = {handle.unique: (handle.ino, fh) for fh, handle in records.handles.items()}
 
     def begin(self, agreed: Negotiated, *, continues: bool) -> None:
-        """Call this before `serve`. `continues`: an earlier worker has served the connection."""
+        """Prepare to serve. Call this before `serve`. `continues` means that an earlier worker has served the connection."""
         self._begin(agreed)
-        self._port.caches_listings = False  # a successor does not know the open directories, so it could not drop them
-        self._port.limit_name_lifetime("with takeover")  # nor does it know the names
-        self._tree.referenced = self._port.nodes
+        # A successor knows neither the kernel's open directories nor its names, so it could not invalidate them. Therefore
+        # listings are not cached, and names must expire soon by themselves.
+        self._ctx.caches_listings = False
+        self._ctx.limit_name_lifetime("with takeover")
+        self._tree.referenced = self._ctx.nodes
         self._continues = continues
         if not continues:
             return
         self._notifier.has_inherited = True
+        # A resent WRITE may already be in the records. Executing it again would duplicate an append.
         write = self._routes[Opcode.WRITE]
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
         if not self._resends:
+            # The kernel will not resend the requests that were pending. Without an answer, their callers would hang forever.
             for unique, (opcode, _) in self._recorded.tries.items():
                 self._connection.refuse(unique, is_lookup=opcode == Opcode.LOOKUP)
-        self._port.nodes.add_all(ino for volume in self._tree for ino in volume.records.inherited_inodes)
-        self._notifier.old_acls.update(self._port.nodes)
+        # The notifier skips inodes that are not in the node table, so inherited open files would keep their stale pages.
+        self._ctx.nodes.add_all(ino for volume in self._tree for ino in volume.records.inherited_inodes)
+        self._notifier.old_acls.update(self._ctx.nodes)
 
     async def serve(self) -> None:
         asyncio.get_running_loop().call_soon(self._receive_resent)
@@ -102,7 +111,7 @@ class RecordingDriver(KernelDriver):
             self.instead_of_stop(self)
 
     def stop_reading(self) -> list[asyncio.Future[Any]]:
-        """Leave further requests to a successor. Returns the operations under way, without waits for locks."""
+        """Leave further requests to a successor. Returns the futures of the pending operations, except waits for locks."""
         self._intake.stop()
         return [pending.future for pending in self._pending.values() if pending.route.on_signal is not OnSignal.CANCELS]
 
@@ -113,11 +122,14 @@ class RecordingDriver(KernelDriver):
     # --- requests
 
     def _receive_resent(self) -> None:
+        """Serve the request that FuseConnection has read, and then those that the kernel has queued again."""
         first, read = self._connection.first, self._read
 
         def read_until_empty() -> int | None:
             size = read()
             if size is None and self._read is read_until_empty:
+                # The kernel's queue is empty for the first time, so every resent request has arrived. The others were answered
+                # by an earlier worker, and their records can be dropped.
                 self._read = read
                 self._recorded.all_resent()
                 self._opened_by.clear()
@@ -131,39 +143,46 @@ class RecordingDriver(KernelDriver):
 
     def _receive(self, size: int) -> float:
         opcode, unique, nodeid = _unpack_start(self._buffer)
-        if self._continues and nodeid > p.ROOT_ID and nodeid not in self._port.nodes:
-            self._port.nodes.add(nodeid)  # the kernel has it from an earlier worker
+        if self._continues and nodeid > p.ROOT_ID and nodeid not in self._ctx.nodes:
+            self._ctx.nodes.add(nodeid)  # the kernel has it from an earlier worker
             self._notifier.old_acls.add(nodeid)
         if opcode in _CHANGING:
-            self._recorded.begin(unique & _NUMBER)
+            self._recorded.begin(unique & _UNIQUE_MASK)
         if unique & p.UNIQUE_RESEND and opcode in self._routes:
             return self._receive_again(size, opcode, unique)
         return super()._receive(size)
 
     def _receive_again(self, size: int, opcode: int, unique: int) -> float:
-        number, now_s = unique & _NUMBER, time.monotonic()
+        """Handle a request that the kernel has resent after a takeover."""
+        number = unique & _UNIQUE_MASK
+        now_s = time.monotonic()
         opened = self._opened_by.pop(number, None)
-        if opened is not None:  # the kernel never got this handle
-            self._port.close(*opened)
+        if opened is not None:  # the kernel never got this handle, so it would never release it
+            self._ctx.close(*opened)
         blame = self._recorded.came_again(number, now_s)
+        # A request that crashes every worker would make the mount unusable. A wait for a lock is exempt, because it may
+        # legitimately outlast any number of workers.
         if blame >= _BLAME_MAX and opcode != Opcode.SETLKW:
             _log.error(
                 "a request fails with EIO, because the mount's process died each time it came", request=Opcode(opcode).name
             )
             self._send_error(unique, errno.EIO)
             return now_s
+        # Record the blame before running the request, because a crash leaves no chance to do so afterwards.
         self._recorded.note_try(number, blame + _BLAME_MAX // TRIES_MAX, now_s)
         now_s = super()._receive(size)
         if unique in self._pending:
+            # The worker has survived the call, and the request is only waiting. Lower its blame accordingly.
             self._recorded.note_try(number, blame + 1, now_s)
         return now_s
 
-    def _write_once(self, port: RouteContext, ino: int, request: codec.Write, caller: Caller) -> Any:
-        first = self._recorded.repeated(CURRENT.get(), WRITTEN)
-        if first is None:
-            return self._write_data(port, ino, request, caller)
+    def _write_once(self, ctx: RouteContext, ino: int, request: codec.Write, caller: Caller) -> Any:
+        """Execute a WRITE, unless an earlier worker has already accepted its data."""
+        outcome = self._recorded.repeated(CURRENT.get(), WRITTEN)
+        if outcome is None:
+            return self._write_data(ctx, ino, request, caller)
         request.data.release()
-        return port.operations.written_before(ino, request.fh, request.offset, first.bytes_done)
+        return ctx.operations.written_before(ino, request.fh, request.offset, outcome.bytes_done)
 
     def _answer_later(
         self,
@@ -173,25 +192,29 @@ class RecordingDriver(KernelDriver):
         request: Any,
         caller: Caller,
         awaitable: Awaitable[Any],
-        port: RouteContext | None = None,
+        ctx: RouteContext | None = None,
     ) -> None:
         if not self._resends:
-            self._recorded.note_try(unique, route.opcode, time.monotonic())  # it never comes again, so it needs no blame
-        elif unique & p.UNIQUE_RESEND and route.opcode in _NAMING:  # the name may have changed since the recorded outcome
-            port = self._port.doubtful()
-        super()._answer_later(unique, route, ino, request, caller, awaitable, port)
+            # Record the request, so that a successor can fail it. It is never resent, so the blame field holds its opcode.
+            self._recorded.note_try(unique, route.opcode, time.monotonic())
+        elif unique & p.UNIQUE_RESEND and route.opcode in _NAMING:
+            # The name may have changed since the outcome was recorded, so the kernel must not cache it.
+            ctx = self._ctx.uncacheable()
+        super()._answer_later(unique, route, ino, request, caller, awaitable, ctx)
 
     # --- answers
 
     def _send(self, unique: int, route: Route, ino: int, pid: int, value: Any, reply: Reply) -> None:
+        # Record the handle before the kernel gets it, or a successor would not reopen the file (invariant T5).
         if route.opcode in _OPENING:
-            file, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
-            if (volume := self._tree.volume_of(file)) is not None:
-                volume.records.opened(file, opened.fh, unique & _NUMBER)
+            file_ino, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
+            if (volume := self._tree.volume_of(file_ino)) is not None:
+                volume.records.opened(file_ino, opened.fh, unique & _UNIQUE_MASK)
         super()._send(unique, route, ino, pid, value, reply)
+        # Drop the request's outcomes only after the reply. Until then the kernel could resend it (invariant T3).
         if self._recorded.open:
-            self._recorded.answered(unique & _NUMBER)
+            self._recorded.answered(unique & _UNIQUE_MASK)
 
     def _send_error(self, unique: int, code: int) -> None:
         super()._send_error(unique, code)
-        self._recorded.answered(unique & _NUMBER)
+        self._recorded.answered(unique & _UNIQUE_MASK)

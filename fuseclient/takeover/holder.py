@@ -6,8 +6,8 @@ needs no imports, and runs the holder's release even if another one has been ins
 
 Besides its descriptor (descriptors.py) it serves `control.sock`, where a client sends one word:
 
-    hand-over   from a new holder. The old one stops its worker, releases `holder.lock` and says `yours`. It exits when the new
-                one says `serving`. If the connection ends instead, it goes on.
+    hand-over   from a new holder. The old one stops its worker, releases `holder.lock` and sends `yours`. It exits when the new
+                one sends `serving`. If the connection closes instead, the old holder resumes.
     upgrade     the holder runs its own command again. The new process reports on the connection, as on its --ready-fd.
 """
 
@@ -42,11 +42,12 @@ from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, read_status, write_status
 from keelfs.fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
 
-#: Names the holder in its status. Pods on a node's network share one host name.
+#: The environment variable that names the holder in its status. The host name is not enough, because all pods on a node's
+#: network share it.
 NAME_VARIABLE: Final = "KEELFS_HOLDER"
 #: A holder gives up when this many workers in a row have died before they served.
 DEATHS_MAX: Final = 10
-#: How long a worker may take to leave, or to start if another holder could serve instead. Well within a session's life.
+#: How long a worker may take to exit, or to start if another holder could serve instead. It is well below the session TTL.
 TIMEOUT_S: Final = 15.0
 _HAND_OVER, _YOURS, _SERVING = b"hand-over", b"yours", b"serving"
 _TICK_S: Final = 0.1
@@ -69,12 +70,16 @@ class HolderCommand(Protocol):
         """Start the command once more, with the code that is installed now. Raises OSError."""
 
     def replaced_by(self, pid: int) -> None:
-        """Called when the holder is about to exit, and that process continues the mount."""
+        """Called just before the holder exits because the process `pid` has taken over the mount."""
 
 
 @dataclass(frozen=True, slots=True)
 class HolderPlan:
-    """A holder's task. `attach`: another process mounts and unmounts. `fd`: a worker's descriptor, if its holder has died."""
+    """The settings of a holder.
+
+    With `attach`, another process mounts and unmounts. `fd` is the FUSE descriptor, if a worker has started this holder because
+    its own has died.
+    """
 
     directory: Path
     url: VolumeUrl
@@ -90,10 +95,10 @@ class Holder:
         self._command = command
         self._fd = plan.fd
         self._lock = -1
-        self._listeners: list[socket.socket] = []  # for the descriptor, and for control
+        self._listeners: list[socket.socket] = []  # one serves the descriptor, the other is the control socket
         self._predecessor: socket.socket | None = None
         self._successor: socket.socket | None = None
-        self._stopping_s: float | None = None  # since when
+        self._stopping_s: float | None = None  # when the first stopping signal arrived
         self._has_served = False
         self._status = HolderStatus(version=plan.version, holder=os.environ.get(NAME_VARIABLE) or socket.gethostname())
 
@@ -112,7 +117,7 @@ class Holder:
             self._listen()
         except OSError as error:
             raise ClientError(f"cannot use the state directory {directory}: {error.strerror or error}") from error
-        gc.freeze()  # a worker's collections would copy the pages that it shares with the holder
+        gc.freeze()  # a worker's garbage collections would copy the pages that it shares with the holder
         try:
             return self._keep_serving()
         except ClientError as error:
@@ -128,45 +133,53 @@ class Holder:
     # --- becoming the holder
 
     def _acquire(self) -> bool:
-        """Get the lock, and the descriptor if there is a mount. False: stopped meanwhile."""
-        plan, due_s = self._plan, time.monotonic() + TIMEOUT_S
+        """Acquire the holder's lock, and the descriptor if the mount exists. Returns False if a signal stops the
+        holder first.
+        """
+        plan, deadline_s = self._plan, time.monotonic() + TIMEOUT_S
         while self._stopping_s is None:
-            is_mine = try_lock(self._lock)
-            if is_mine and not plan.attach:
+            has_lock = try_lock(self._lock)
+            if has_lock and not plan.attach:
                 return True
             for name in (descriptors.HOLDER_SOCKET, descriptors.SPARE_SOCKET):
                 if self._fd is None and (plan.attach or self._is_mounted()):
                     self._fd = descriptors.fetch(plan.directory / name)
-            if self._fd is not None and (is_mine or self._ask_for_hand_over()):
+            # Ask for the handover only with the descriptor in hand. Without it, this holder could not continue the mount.
+            if self._fd is not None and (has_lock or self._ask_for_hand_over()):
                 return True
-            if time.monotonic() > due_s:
+            if time.monotonic() > deadline_s:
                 if not plan.attach:
                     raise ClientError(f"another mount uses the state directory {plan.directory}; choose another --state-dir")
                 _log.warning("waiting for the FUSE descriptor from a holder or the CSI driver", directory=str(plan.directory))
-                due_s += _REMINDER_S
+                deadline_s += _REMINDER_S
             time.sleep(_TICK_S / 2)
         return False
 
     def _is_mounted(self) -> bool:
-        """Whether the state directory belongs to the mount on the mountpoint. Resolving its last name would access it."""
-        saved, given = load_saved(self._plan.directory), self._plan.mountpoint
-        path = os.path.join(os.path.realpath(given.parent), given.name)
-        found = mounted_at(path) or mounted_at(_link_target(path))
-        return saved is not None and found is not None and found.device == saved.device
+        """Whether the state directory belongs to the mount that is on the mountpoint now."""
+        saved, mountpoint = load_saved(self._plan.directory), self._plan.mountpoint
+        # Resolve only the parent. Resolving the last component would access the mount, which may have no worker to answer.
+        path = os.path.join(os.path.realpath(mountpoint.parent), mountpoint.name)
+        mount_entry = mounted_at(path) or mounted_at(_link_target(path))
+        return saved is not None and mount_entry is not None and mount_entry.device == saved.device
 
     def _ask_for_hand_over(self) -> bool:
-        with contextlib.suppress(OSError), descriptors.connect(self._plan.directory / CONTROL_SOCKET, 2 * TIMEOUT_S) as line:
-            line.sendall(_HAND_OVER)
-            if line.recv(64) == _YOURS and try_lock(self._lock):
-                self._predecessor = line.dup()
+        """Ask the current holder to hand over the mount. Returns whether this holder now has the lock."""
+        with (
+            contextlib.suppress(OSError),
+            descriptors.connect(self._plan.directory / CONTROL_SOCKET, 2 * TIMEOUT_S) as connection,
+        ):
+            connection.sendall(_HAND_OVER)
+            if connection.recv(64) == _YOURS and try_lock(self._lock):
+                self._predecessor = connection.dup()
                 return True
         return False
 
     def _listen(self) -> None:
         directory = self._plan.directory
         self._listeners = [descriptors.listen(directory / name) for name in (descriptors.HOLDER_SOCKET, CONTROL_SOCKET)]
-        before = read_status(directory)
-        self._status = replace(self._status, takeovers=before.takeovers if before is not None else 0)
+        old_status = read_status(directory)
+        self._status = replace(self._status, takeovers=old_status.takeovers if old_status is not None else 0)
 
     def _release(self) -> None:
         for listener in self._listeners:
@@ -184,27 +197,36 @@ class Holder:
     # --- workers
 
     def _keep_serving(self) -> int:
-        failures = deaths = 0  # in a row, before serving; `deaths` without a reason
+        """Start one worker after another until the mount ends, is handed over, or the holder stops. Returns the exit code."""
+        # Both count consecutive workers that exited before they served. `deaths` counts only those that reported no error.
+        failures = deaths = 0
         while True:
             if self._status.state is not HolderState.FAILED:
                 self._set_state(HolderState.STARTING)
             child = self._fork()
             self._watch(child)
             if child.exit_code is not None:
-                return self._ended(child.exit_code)
+                return self._on_mount_ended(child.exit_code)
             if self._successor is not None and self._hand_over(self._successor):
                 return ExitCode.OK
-            if self._stopping_s is not None and (self._plan.attach or self._fd is None or self._is_late(self._stopping_s)):
+            if self._stopping_s is not None and (
+                self._plan.attach or self._fd is None or self._has_timed_out(self._stopping_s)
+            ):
                 self._set_state(HolderState.STARTING)
                 return ExitCode.OK if self._plan.attach or self._fd is None else ExitCode.PARTIAL
-            if child.was_signalled:
+            if child.was_signalled:  # the holder asked it to exit, so this is not a failure
                 continue
-            failures, deaths = (0, 0) if child.serves else (failures + 1, deaths + (child.error is None))
+            if child.serves:
+                failures = deaths = 0
+            else:
+                failures += 1
+                deaths += child.error is None
             self._note_failure(child, deaths)
             self._pause(_RESTART.delay_s(failures))
 
     def _note_failure(self, child: Child, deaths: int) -> None:
         """Log a worker's failure, or raise ClientError if the holder gives up."""
+        # Once the mount depends on this holder, an error is retried. Exiting could close the last FUSE descriptor.
         is_needed = self._has_served or self._plan.fd is not None
         if child.error is not None and not is_needed:
             raise child.error
@@ -223,10 +245,11 @@ class Holder:
             command.run_again(fuse_fd=fd)
 
         def make(channel: socket.socket) -> Worker:
-            for line in filter(None, (*self._listeners, self._predecessor, self._successor)):
-                line.close()
+            # This runs in the child. If it kept the holder's sockets and lock open, no new holder could replace a dead one.
+            for connection in filter(None, (*self._listeners, self._predecessor, self._successor)):
+                connection.close()
             os.close(self._lock)
-            replacing = None if plan.attach else replace_holder
+            on_holder_death = None if plan.attach else replace_holder
             return Worker(
                 plan.directory,
                 plan.url,
@@ -234,54 +257,58 @@ class Holder:
                 channel,
                 is_proven=self._has_served,
                 is_on_trial=self._predecessor is not None,
-                replace_holder=replacing,
+                replace_holder=on_holder_death,
             )
 
         return Child(make, command.serve, dies_with_parent=plan.attach)
 
     def _watch(self, child: Child) -> None:
-        """Return when the worker is gone."""
+        """Supervise a worker, and answer other processes, until the worker has exited."""
         began_s = time.monotonic()
         while child.is_alive():
             if self._wait(_TICK_S, child.channel):
-                served = child.serves
+                was_serving = child.serves
                 fd = child.receive()
                 self._fd = self._fd if fd is None else fd
-                if child.serves and not served:
-                    self._serving(child)
+                if child.serves and not was_serving:
+                    self._on_serving(child)
             if self._successor is not None:
                 child.send_signal(LEAVE_SIGNAL)
-                if self._is_late(child.signalled_s):
+                if self._has_timed_out(child.signalled_s):
                     child.kill()
             elif self._stopping_s is not None and (self._plan.attach or self._fd is None or child.serves):
+                # With `attach`, the mount must outlive this holder, so the worker keeps the session. SIGTERM makes it unmount.
                 child.send_signal(LEAVE_SIGNAL if self._plan.attach else signal.SIGTERM)
-            elif self._stopping_s is not None and self._is_late(self._stopping_s):
+            elif self._stopping_s is not None and self._has_timed_out(self._stopping_s):
                 child.kill()
-            elif self._predecessor is not None and self._is_late(began_s):
+            elif self._predecessor is not None and self._has_timed_out(began_s):
+                # Nothing serves the mount during a handover. Give up, so that the old holder resumes before the session
+                # expires.
                 child.error = ClientError(f"the new mount process was not ready after {TIMEOUT_S:g} s; see its log")
                 child.kill()
 
-    def _serving(self, child: Child) -> None:
+    def _on_serving(self, child: Child) -> None:
         self._status = replace(self._status, takeovers=self._status.takeovers + 1 if child.continues else 0)
         self._set_state(HolderState.SERVING)
         if self._has_served:
             return
         self._has_served = True
-        self._command.ready()  # first: the predecessor removes the mount's record if that is still its own
+        # Do this before releasing the predecessor, which removes the mount's record if that still names it.
+        self._command.ready()
         if self._predecessor is not None:
-            with contextlib.suppress(OSError), self._predecessor as line:
-                line.sendall(_SERVING)
+            with contextlib.suppress(OSError), self._predecessor as connection:
+                connection.sendall(_SERVING)
             self._predecessor = None
         child.import_modules()
 
-    def _ended(self, exit_code: int) -> int:
+    def _on_mount_ended(self, exit_code: int) -> int:
         for name in (CONNECTION_FILE, RECORDS_FILE, REQUEST_FILE):
             (self._plan.directory / name).unlink(missing_ok=True)
         self._set_state(HolderState.ENDED, "some changes could not be stored" if exit_code else "")
         return exit_code
 
     @staticmethod
-    def _is_late(since_s: float) -> bool:
+    def _has_timed_out(since_s: float) -> bool:
         return time.monotonic() - since_s > TIMEOUT_S
 
     # --- other processes
@@ -291,47 +318,51 @@ class Holder:
         while time.monotonic() < until_s and self._successor is None:
             self._wait(_TICK_S)
 
-    def _wait(self, seconds: float, *more: socket.socket) -> bool:
-        """Answer other processes. Returns whether one of `more` is readable."""
-        giving, control = self._listeners
-        # A holder that is taking over must not give away what its predecessor may need back.
+    def _wait(self, seconds: float, *channels: socket.socket) -> bool:
+        """Wait up to `seconds` for other processes, and answer them. Returns whether one of `channels` is readable."""
+        fd_listener, control = self._listeners
+        # Accept no commands during a handover. A new holder must not pass on a mount that its predecessor may need back.
         is_busy = self._predecessor is not None or self._successor is not None
-        watched = [*([] if self._fd is None else [giving]), *([] if is_busy else [control]), *more]
+        watched = [] if self._fd is None else [fd_listener]
+        if not is_busy:
+            watched.append(control)
+        watched.extend(channels)
         readable = select.select(watched, [], [], seconds)[0]
-        if giving in readable and self._fd is not None and not descriptors.give(giving, self._fd):
+        if fd_listener in readable and self._fd is not None and not descriptors.give(fd_listener, self._fd):
             time.sleep(descriptors.ACCEPT_PAUSE_S)
         if control in readable:
             try:
-                with control.accept()[0] as line, contextlib.suppress(OSError):
-                    self._answer(line)
+                with control.accept()[0] as connection, contextlib.suppress(OSError):
+                    self._answer(connection)
             except OSError:
                 time.sleep(descriptors.ACCEPT_PAUSE_S)
-        return any(one in readable for one in more)
+        return any(channel in readable for channel in channels)
 
-    def _answer(self, line: socket.socket) -> None:
-        line.settimeout(1.0)
-        word = line.recv(64)
-        line.settimeout(None)
-        if word == _HAND_OVER:
-            self._successor = line.dup()
-        elif word == UPGRADE:
-            self._command.run_again(ready_fd=line.fileno())
+    def _answer(self, connection: socket.socket) -> None:
+        connection.settimeout(1.0)
+        command = connection.recv(64)
+        connection.settimeout(None)
+        if command == _HAND_OVER:
+            self._successor = connection.dup()
+        elif command == UPGRADE:
+            self._command.run_again(ready_fd=connection.fileno())
 
-    def _hand_over(self, line: socket.socket) -> bool:
-        """Let the successor try. Returns whether another holder has the mount now."""
+    def _hand_over(self, connection: socket.socket) -> bool:
+        """Release the mount to the successor, and take it back if that fails. Returns whether another holder has it now."""
         self._successor = None
         self._set_state(HolderState.STARTING)
         self._release()
-        with contextlib.suppress(OSError), line:
-            line.sendall(_YOURS)
-            if line.recv(64) == _SERVING:
-                pid = struct.unpack("iII", line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+        with contextlib.suppress(OSError), connection:
+            connection.sendall(_YOURS)
+            if connection.recv(64) == _SERVING:
+                pid = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
                 _log.info("another process has taken over the mount", process=pid)
                 self._command.replaced_by(pid)
                 return True
+        # The successor has failed, and releases the lock as it exits. If the lock stays taken, another holder has the mount.
         began_s = time.monotonic()
         while not try_lock(self._lock):
-            if self._is_late(began_s):
+            if self._has_timed_out(began_s):
                 return True
             time.sleep(_TICK_S / 10)
         _log.warning("the process that was to take over the mount has failed; this one goes on")
@@ -341,8 +372,8 @@ class Holder:
 
 def _require_own(directory: Path) -> None:
     """Raise ClientError if other users can write to the directory: they could plant links or records. May raise OSError."""
-    found = directory.stat()
-    if found.st_uid != os.geteuid() or found.st_mode & 0o022:
+    dir_stat = directory.stat()
+    if dir_stat.st_uid != os.geteuid() or dir_stat.st_mode & 0o022:
         raise ClientError(
             f"other users can write to the state directory {directory}; choose a --state-dir of your own, with mode 0700"
         )

@@ -8,7 +8,7 @@ from keelfs.fuseclient.takeover.slots import MISSING, Section, SlotRecord
 
 
 class RecordedSet:
-    """The records of one kind, each of which is a page of a set. Implements PageLog."""
+    """Saves a set of inodes as records of one kind, one for each page of the set. Implements PageLog."""
 
     def __init__(self, slots: Section, kind: int) -> None:
         self._slots = slots
@@ -32,12 +32,14 @@ class RecordedSet:
         slots = self._slots
         slot = slots.put(self._kind, slots.next_order(), kinds.PAGE_HEAD.pack(page), bits.to_bytes(PAGE_NUMBERS // 8))
         if slot == MISSING:
-            slots.drop(slot)  # otherwise a successor would distrust the records of written data too
+            # There was no room. Do without this page, because a missing record makes a successor discard all records, including
+            # the written data.
+            slots.drop(slot)
         else:
             self._replace(page, slot)
 
     def close(self) -> None:
-        """Drop all records, and add none: their section is about to end."""
+        """Drop all records and stop adding new ones, because their section is about to be removed."""
         self._is_closed = True
         for page in list(self._pages):
             self._replace(page, None)

@@ -18,23 +18,23 @@ LOCK: Final = 7
 WAIT: Final = 8
 LOSS: Final = 9  # no head: changes are lost, and no fsync has reported it
 ENCRYPTED_WRITE: Final = 10  # a WRITE with its wrapped key after the head; the record's order is the nonce
-BATCH: Final = 11  # a CHANGE that was sent in place of others, from its first order to its mark. Their records stay
+BATCH: Final = 11  # a CHANGE that was sent in place of a range of other changes, whose records stay
 WAKING: Final = 12  # no head: the session has expired. A worker may have woken it, but has not had the answer
 CONDITION: Final = 13  # the session has expired, and a file's writes must not overwrite those of other mounts
-#: A release drops unknown records from this kind on. So a later one may add such kinds without a new format.
+#: Kinds from this number on are optional: a release drops those that it does not know. So adding one needs no new format.
 OPTIONAL: Final = 128
 NOTE: Final = 129  # head: the name; data: the value
 UNREPORTED: Final = 130  # a page of the inodes whose reads the servers have not recorded
-CACHED: Final = 131  # a page of those that the kernel reads without a request
+CACHED: Final = 131  # a page of the inodes that the kernel reads without a request
 
-FAILED_WRITE_NOTE: Final = b"fw"  # then an inode and a handle (kernel/truncations.py); value: 1
-#: How the names of the notes about junctions begin.
-SECTION_NOTE: Final = b"js"  # then an attached volume's name; value: the number of its section, in decimal
-JUNCTION_NOTE: Final = b"jj"  # then the inode; value: the volume above, "/", the one shown there if any, "/", the attributes
-HOMES_NOTE: Final = b"jh"  # then the number of a bitmap (junctions/homes.py), and the volume's name; value: the bitmap
-LOSS_NOTE: Final = b"jl"  # then a volume's name, or none for all others; value: 1 if its next session reports a loss, or 0
-MOVE_NOTE: Final = b"jm"  # then an inode whose rename has failed at a junction; value: the name of the other volume
-URL_NOTE: Final = b"ju"  # value: volume, "/" and directory of a mount whose URL leads through a junction
+FAILED_WRITE_NOTE: Final = b"fw"  # followed by an inode and a handle (kernel/truncations.py); value: 1
+#: The name prefixes of the notes about junctions. Each comment gives the rest of the name, and the value.
+SECTION_NOTE: Final = b"js"  # an attached volume's name; value: the number of its section, in decimal
+JUNCTION_NOTE: Final = b"jj"  # the inode; value: the parent volume, "/", the attached one if any, "/", the attributes
+HOMES_NOTE: Final = b"jh"  # the number of a bitmap (junctions/homes.py), and the volume's name; value: the bitmap
+LOSS_NOTE: Final = b"jl"  # a volume's name, or none for all others; value: 1 if its next session reports a loss, or 0
+MOVE_NOTE: Final = b"jm"  # an inode whose rename has failed at a junction; value: the name of the other volume
+URL_NOTE: Final = b"ju"  # value: volume, "/" and directory of a mount whose URL crosses a junction
 
 SESSION_HEAD: Final = struct.Struct("<QQQQQ")  # session, a bound on its seqs, volume, root, a logged seq; data: the secret
 #: seq (0: not sent yet), unique, the order of the last write that it commits (its mark), the first order of a BATCH; then the

@@ -17,11 +17,11 @@ class WorkerNotes:
         self._replace(record.head, record.slot)
 
     def take(self, prefix: bytes) -> dict[bytes, bytes]:
-        """The inherited notes whose names begin so, by the rest of the name. They are returned once."""
+        """Remove and return the inherited notes with this prefix, keyed by the rest of their names. Their records stay."""
         return {name[len(prefix) :]: self.inherited.pop(name) for name in list(self.inherited) if name.startswith(prefix)}
 
     def set(self, name: bytes, value: bytes | None) -> None:
-        """Set a note, or with None remove it. If the worker dies meanwhile, the next finds the old value or the new one."""
+        """Set a note, or with None remove it. If the worker dies meanwhile, its successor finds the old or new value."""
         self._replace(name, None if value is None else self._slots.put(kinds.NOTE, self._slots.next_order(), name, value))
 
     def _replace(self, name: bytes, slot: int | None) -> None:

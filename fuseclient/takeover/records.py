@@ -59,30 +59,32 @@ class VolumeRecords:
     """The records of one volume's session. Implements LockLog (files/locks.py)."""
 
     def __init__(
-        self, slots: Section, requests: RecordedRequests, space: WriteSpace, prefix: str, found: list[SlotRecord]
+        self, slots: Section, requests: RecordedRequests, space: WriteSpace, prefix: str, records: list[SlotRecord]
     ) -> None:
-        """Load a volume's records. `prefix`: see RecordedChanges. Raises DamagedRecords."""
+        """Load a volume's records. `prefix` begins the names of its outcomes. Raises DamagedRecords."""
         self.slots = slots
         self.requests = requests
         self.writes = RecordedWrites(slots, requests, space)
         self.changes = RecordedChanges(slots, requests, self.writes, prefix)
         self.handles: dict[int, OpenHandle] = {}
-        self._doubted: dict[int, OpenHandle] = {}  # writers of an ended session, which have no record until `keep`
+        # Writable handles of a session that has ended. They have no record until `keep` is called.
+        self._unrecorded_writers: dict[int, OpenHandle] = {}
         self.locks: dict[Key, dict[int, int]] = {}  # the slots by handle
         self.waits: dict[int, int] = {}  # the slots by seq
         self.conditions: dict[int, tuple[int, int]] = {}  # `Request.seen` and the slot, by inode
         self.waking_slot: int | None = None
         self.unreported, self.cached = RecordedSet(slots, kinds.UNREPORTED), RecordedSet(slots, kinds.CACHED)
-        self._load(found)
-        #: What earlier workers held, even if the session turns out to be over.
+        self._load(records)
+        #: The locks of earlier workers, even if their session turns out to have ended.
         self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
+        # `end_session` drops the session's record first. If a worker died in the middle of it, finish the cleanup.
         if self.changes.session is None:
             self.end_session()
         opened = {handle.ino for handle in self.handles.values()}
         #: The files that a successor has to open again.
         self.inherited_inodes = opened | {file.ino for file in self.writes.files} | {key.ino for key in self.locks}
 
-    def _load(self, found: list[SlotRecord]) -> None:
+    def _load(self, records: list[SlotRecord]) -> None:
         changes: list[SlotRecord] = []
         loaders: dict[int, Callable[[SlotRecord], None]] = {
             kinds.SESSION: self.changes.load_session,
@@ -99,7 +101,7 @@ class VolumeRecords:
             kinds.UNREPORTED: self.unreported.load,
             kinds.CACHED: self.cached.load,
         }
-        for record in found:
+        for record in records:
             if record.kind in loaders:
                 loaders[record.kind](record)
             elif record.kind >= kinds.OPTIONAL:
@@ -126,26 +128,31 @@ class VolumeRecords:
         self.waking_slot = record.slot
 
     def _load_condition(self, record: SlotRecord) -> None:
-        ino, seen = kinds.CONDITION_HEAD.unpack(record.head)
+        ino, index = kinds.CONDITION_HEAD.unpack(record.head)
         self.drop_condition(ino)
-        self.conditions[ino] = seen, record.slot
+        self.conditions[ino] = index, record.slot
 
     def end_session(self) -> dict[int, int]:
-        """Drop what belongs to the session. Handles that can write or have locks go first: a successor refuses writes through a
-        handle that it does not know (invariant T6). Returns the kernel's request for each unanswered seq."""
+        """Drop all records that belong to the session. Returns the number of the kernel's request for each unanswered seq.
+
+        This includes the handles that can write or have locks, because a successor refuses writes through a handle that it does
+        not know (invariant T6).
+        """
         uniques = self.changes.end_session()
         self.lose_writes({file.ino for file in self.writes.files})
         self.lose_locks()
         for fh in [fh for fh in self.handles if flags_of(fh) & os.O_ACCMODE]:
-            self._doubted[fh] = self.handles.pop(fh)
-            self.slots.drop(self._doubted[fh].slot)
+            self._unrecorded_writers[fh] = self.handles.pop(fh)
+            self.slots.drop(self._unrecorded_writers[fh].slot)
         self.end_waking()
         for ino in list(self.conditions):
             self.drop_condition(ino)
         return uniques
 
     def lose_locks(self) -> None:
+        """Drop the records of all locks and waits, and of the handles that had locks."""
         for key, handles in list(self.locks.items()):
+            # Drop the handles first. Otherwise, after a crash in between, a program could keep writing without its lock.
             for fh in handles:
                 self.closed(fh)
             self.locked_through(key, ())
@@ -153,6 +160,8 @@ class VolumeRecords:
             self.waited(seq)
 
     def lose_writes(self, inodes: Collection[int]) -> None:
+        """Drop the recorded writes and handles of these files."""
+        # Drop the handles first. Otherwise, after a crash in between, they would keep working and hide the loss (invariant T6).
         for fh in [fh for fh, handle in self.handles.items() if handle.ino in inodes]:
             self.closed(fh)
         for file in [file for file in self.writes.files if file.ino in inodes]:
@@ -169,10 +178,11 @@ class VolumeRecords:
             self.slots.drop(self.waking_slot)
             self.waking_slot = None
 
-    def set_condition(self, ino: int, seen: int) -> None:
-        slot = self.slots.put(kinds.CONDITION, self.slots.next_order(), kinds.CONDITION_HEAD.pack(ino, seen))
+    def set_condition(self, ino: int, index: int) -> None:
+        """Record that the file's commits must fail if another mount has written it after this log index."""
+        slot = self.slots.put(kinds.CONDITION, self.slots.next_order(), kinds.CONDITION_HEAD.pack(ino, index))
         self.drop_condition(ino)
-        self.conditions[ino] = seen, slot
+        self.conditions[ino] = index, slot
 
     def drop_condition(self, ino: int) -> None:
         if ino in self.conditions:
@@ -181,17 +191,17 @@ class VolumeRecords:
     # --- open files
 
     def opened(self, ino: int, fh: int, unique: int) -> None:
-        """Call this before the reply."""
+        """Record a new file handle. Call this before the reply that gives it to the kernel (invariant T5)."""
         slot = self.slots.put(kinds.HANDLE, self.slots.next_order(), kinds.HANDLE_HEAD.pack(ino, fh, unique))
         self.handles[fh] = OpenHandle(ino, unique, slot)
 
     def keep(self, fh: int) -> None:
-        """Record a writer again that has lost nothing with its session."""
-        if (handle := self._doubted.pop(fh, None)) is not None:
+        """Record a writable handle again, once it is clear that it lost nothing when its session ended."""
+        if (handle := self._unrecorded_writers.pop(fh, None)) is not None:
             self.opened(handle.ino, fh, handle.unique)
 
     def closed(self, fh: int) -> None:
-        self._doubted.pop(fh, None)
+        self._unrecorded_writers.pop(fh, None)
         handle = self.handles.pop(fh, None)
         if handle is not None:
             self.slots.drop(handle.slot)
@@ -220,7 +230,10 @@ class VolumeRecords:
 
 
 class TakeoverRecords:
-    """All records of a mount. Create it with `open_records`. `attached`: by name, the volumes that have a session."""
+    """All records of a mount. Create it with `open_records`.
+
+    `top` has the records of the mounted volume, and `attached` those of each attached volume with a session, by name.
+    """
 
     def __init__(self, slots: Slots) -> None:
         """Load the records of all volumes. Raises DamagedRecords."""
@@ -230,45 +243,47 @@ class TakeoverRecords:
         sections: dict[int, list[SlotRecord]] = {}
         for record in slots.load():
             sections.setdefault(record.section, []).append(record)
-        first = Section(slots, 0, found := sections.pop(0, []))
-        self.requests, self.notes = RecordedRequests(first), WorkerNotes(first)
+        records = sections.pop(0, [])
+        main_section = Section(slots, 0, records)
+        self.requests, self.notes = RecordedRequests(main_section), WorkerNotes(main_section)
         loaders = {kinds.OUTCOME: self.requests.load, kinds.TRIES: self.requests.load, kinds.NOTE: self.notes.load}
         try:
-            for record in found:
+            for record in records:
                 if record.kind in loaders:
                     loaders[record.kind](record)
             self.tree = TreeNotes(self.notes)
-            self.top = self._volume(first, "", [record for record in found if record.kind not in loaders])
+            self.top = self._volume(main_section, "", [record for record in records if record.kind not in loaders])
             for name, value in self.notes.take(kinds.SECTION_NOTE).items():
-                found = sections.pop(number := int(value), [])
-                self.attached[name.decode()] = self._volume(Section(slots, number, found), f"{name.decode()}/", found)
+                number = int(value)
+                records = sections.pop(number, [])
+                self.attached[name.decode()] = self._volume(Section(slots, number, records), f"{name.decode()}/", records)
         except (struct.error, DecodeError, ValueError) as error:
             raise DamagedRecords(f"a record is malformed: {error}") from error
         if sections:
             raise DamagedRecords("some records belong to no volume")
 
-    def _volume(self, section: Section, prefix: str, found: list[SlotRecord]) -> VolumeRecords:
-        return VolumeRecords(section, self.requests, self.space, prefix, found)
+    def _volume(self, section: Section, prefix: str, records: list[SlotRecord]) -> VolumeRecords:
+        return VolumeRecords(section, self.requests, self.space, prefix, records)
 
     @property
     def handles(self) -> dict[int, OpenHandle]:
         """The open handles of all volumes."""
-        return {fh: handle for one in (self.top, *self.attached.values()) for fh, handle in one.handles.items()}
+        return {fh: handle for volume in (self.top, *self.attached.values()) for fh, handle in volume.handles.items()}
 
     def truncations(self) -> Truncations:
-        """Load the handles whose writes have failed, and record further ones."""
+        """Return a Truncations that starts with the marks of earlier workers, and records new ones."""
         return _RecordedTruncations(self.notes)
 
     def add(self, name: str) -> VolumeRecords:
-        """Begin the records of an attached volume."""
-        used = {one.slots.number for one in self.attached.values()}
+        """Create the records of an attached volume, in a new section."""
+        used = {volume.slots.number for volume in self.attached.values()}
         number = next(number for number in itertools.count(1) if number not in used)
         self.notes.set(kinds.SECTION_NOTE + name.encode(), b"%d" % number)
         self.attached[name] = self._volume(Section(self.slots, number), f"{name}/", [])
         return self.attached[name]
 
     def remove(self, name: str) -> None:
-        """Drop them, once its session is over."""
+        """Drop the records of an attached volume whose session has ended."""
         records = self.attached.pop(name)
         records.end_session()
         for fh in list(records.handles):
@@ -276,12 +291,16 @@ class TakeoverRecords:
         records.changes.loss_reported()
         records.unreported.close()
         records.cached.close()
+        # Remove the section's note last. A successor treats records in a section without a note as damage.
         self.notes.set(kinds.SECTION_NOTE + name.encode(), None)
 
 
 def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
-    """The records in a state directory. `continues`: an earlier worker has served the mount, so they must exist. If they
-    cannot be used, the mount goes on with new ones, and reports the loss to programs. Raises ClientError."""
+    """Open the records in a state directory. Raises ClientError.
+
+    With `continues`, an earlier worker has served the mount, and its records are loaded. If they are missing or damaged, the
+    mount starts with empty records, and reports the loss to programs.
+    """
     path = directory / RECORDS_FILE
     with failing_as(f"cannot use the takeover records {path}"):
         if not continues:
@@ -293,6 +312,8 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
             return _read(path)
         except DamagedRecords as damage:
             _log.error("the takeover records cannot be used; unsynced changes and locks are lost", why=str(damage))
+        # Record the loss before the new file replaces the old one. Otherwise a crash in between would leave valid, empty
+        # records, and the loss would never be reported.
         draft = path.with_suffix(".next")
         draft.unlink(missing_ok=True)
         records = _read(draft)

@@ -26,37 +26,43 @@ _log = get_logger(__name__)
 
 
 async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSystem, released: set[tuple[int, int]]) -> None:
-    """Restore the earlier workers' open files and unstored writes. The session may end at any `await`, and the records then
-    drop what is lost, so read them anew after each. `released`: the inodes and handles that the kernel closes meanwhile."""
+    """Restore the open files, unstored writes and locks of earlier workers.
+
+    `released` collects the (inode, handle) pairs that the kernel closes in the meantime. The session may end at any `await`,
+    and the records then drop what is lost. So this function reads them again after each one.
+    """
     meta = worker.meta
     # The earlier workers' changes come first: the attributes below must include them, and later writes go on top of them.
     await asyncio.gather(*(answer for _, answer in worker.inherited), return_exceptions=True)
     if (drained := meta.drained()) is not None:
         await drained
     await asyncio.gather(*(_cancel_wait(records, meta, seq) for seq in list(records.waits)))
-    asked = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in records.inherited_inodes}
-    await asyncio.gather(*asked.values(), return_exceptions=True)
-    _lose(records, {ino: error for ino, answer in asked.items() if (error := answer.exception()) is not None})
-    opened = _open(records, worker, files, {ino: one.result().attr for ino, one in asked.items() if one.exception() is None})
-    for file in opened:
+    getattrs = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in records.inherited_inodes}
+    await asyncio.gather(*getattrs.values(), return_exceptions=True)
+    _abandon_files(records, {ino: error for ino, answer in getattrs.items() if (error := answer.exception()) is not None})
+    attrs = {ino: answer.result().attr for ino, answer in getattrs.items() if answer.exception() is None}
+    open_files = _reopen_files(records, worker, files, attrs)
+    for file in open_files:
         try:
-            await _write_again(records.writes, file)
+            await _replay_writes(records.writes, file)
         except FsError as error:
-            _lose(records, {file.ino: error})
+            _abandon_files(records, {file.ino: error})
             file.losses += 1
     records.writes.inherited.clear()
+    # If the session has expired, other mounts may have written these files, so the replayed data must be committed
+    # conditionally or set aside. Either this worker has woken the session, or an earlier one has, and left conditions.
     if worker.session.was_dormant and worker.session.id == worker.inherited_id:
         files.reset(DORMANT)
     else:
-        for file in [one for one in opened if one.ino in records.conditions]:
+        for file in [file for file in open_files if file.ino in records.conditions]:
             files.reopening.rescue(file)
-    for ino in records.conditions.keys() - {file.ino for file in opened}:
+    for ino in records.conditions.keys() - {file.ino for file in open_files}:
         worker.session.make_unconditional(ino)
-    locking = {(key.ino, fh) for key, fh in records.inherited_locks if fh in records.locks.get(key, ())}
-    for ino, fh in locking | released:
-        if fh not in records.handles:  # closed, but not released yet
+    lock_handles = {(key.ino, fh) for key, fh in records.inherited_locks if fh in records.locks.get(key, ())}
+    for ino, fh in lock_handles | released:
+        if fh not in records.handles:  # the kernel has closed it, so nothing else would release it and its locks
             files.locks.release(ino, fh)
-    for file in opened:
+    for file in open_files:
         files.table.closed(file)
 
 
@@ -69,26 +75,30 @@ async def _cancel_wait(records: VolumeRecords, meta: MetaClient, seq: int) -> No
     records.waited(seq)
 
 
-def _open(records: VolumeRecords, worker: WorkerSession, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
+def _reopen_files(records: VolumeRecords, worker: WorkerSession, files: FileSystem, attrs: dict[int, bytes]) -> list[OpenFile]:
+    """Add the inherited files to the file table, with their handles and locks. `attrs` has their encoded attributes."""
     handles: dict[int, set[int]] = {ino: set() for ino in attrs}
     for fh, handle in records.handles.items():
         handles[handle.ino].add(fh)
-    for key, locked in records.locks.items():
-        handles.get(key.ino, set()).update(locked)
-    opened = [files.table.adopt(files.cache.learn(raw, files.cache.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
+    for key, lock_handles in records.locks.items():
+        handles.get(key.ino, set()).update(lock_handles)
+    open_files = [files.table.adopt(files.cache.learn(raw, files.cache.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
     for key, fh in records.inherited_locks:
         files.locks.adopt(key, fh)
-    if worker.session.id != worker.inherited_id:  # these files were not open yet when the session ended
+    # The session ended before these files were in the table, so they have missed that reset.
+    if worker.session.id != worker.inherited_id:
         files.reset(EXPIRED)
-    return opened
+    return open_files
 
 
-async def _write_again(writes: RecordedWrites, file: OpenFile) -> None:
-    left = writes.inherited.get(file.ino)
-    while left is not None and (write := left.oldest()) is not None:
-        if write.size and file.data.mixes(_offset(file, write), write.size, write.append):  # another mount has cut the file
+async def _replay_writes(writes: RecordedWrites, file: OpenFile) -> None:
+    """Put a file's inherited writes back into its buffer, oldest first."""
+    inherited = writes.inherited.get(file.ino)
+    while inherited is not None and (write := inherited.oldest()) is not None:
+        if write.size and file.data.mixes(_offset(file, write), write.size, write.append):  # another mount truncated it
             await file.data.flush()
             continue
+        # With `replaying` set, the write keeps its existing record. With a second record, a crash now would apply it twice.
         writes.replaying = write
         try:
             data = memoryview(writes.data(write))
@@ -96,7 +106,7 @@ async def _write_again(writes: RecordedWrites, file: OpenFile) -> None:
             file.data.mtime_ns = write.mtime_ns
         finally:
             writes.replaying = None
-        left.remove(write)
+        inherited.remove(write)
         file.killing |= write.kill_priv
         if waiting is not None:
             await waiting
@@ -106,7 +116,8 @@ def _offset(file: OpenFile, write: RecordedWrite) -> int:
     return file.data.append_at if write.append or not write.size else write.offset
 
 
-def _lose(records: VolumeRecords, errors: dict[int, BaseException]) -> None:
+def _abandon_files(records: VolumeRecords, errors: dict[int, BaseException]) -> None:
+    """Drop the writes and handles of files that cannot be recovered. Report a loss unless the file no longer exists."""
     for ino, error in errors.items():
         if not (isinstance(error, FsError) and error.errno == errno.ENOENT):
             _log.error("an open file cannot be taken over; its unsaved data is lost", ino=ino, why=str(error))

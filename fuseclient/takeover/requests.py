@@ -16,25 +16,28 @@ from keelfs.protos import meta_pb2 as pb
 #: The request on whose behalf the code runs. Its tasks inherit the value.
 CURRENT: Final = ContextVar("request", default=0)
 WRITTEN: Final = "write"  # the name of a write's outcome
-#: Tries that are further apart do not count as a series.
+#: A request's blame (driver.py) is reset if its attempts are further apart than this.
 SERIES_S: Final = 30.0
-_TRIES: Final = ""
+_TRIES: Final = ""  # the name under which `open` lists a request's TRIES record
 
 
 class RecordedRequests:
+    """The recorded outcomes and attempts of the kernel's unanswered requests, by request number."""
+
     def __init__(self, slots: Section) -> None:
         self._slots = slots
         #: By request: the slots of its records, by the name of the operation.
         self.open: dict[int, dict[str, int]] = {}
         #: By request: outcomes from earlier workers that it has not used yet.
         self.earlier: dict[int, dict[str, pb.Response]] = {}
-        self.tries: dict[int, tuple[int, float]] = {}  # from earlier workers
+        self.tries: dict[int, tuple[int, float]] = {}  # by request: its blame and its last attempt, from earlier workers
         self._expected: set[int] = set()  # requests of earlier workers that the kernel may send again
 
     def load(self, record: SlotRecord) -> None:
         if record.kind == kinds.TRIES:
-            unique, tries, at_s = kinds.TRIES_HEAD.unpack(record.head)
-            self.tries[unique], name = (tries, at_s), _TRIES
+            unique, blame, at_s = kinds.TRIES_HEAD.unpack(record.head)
+            self.tries[unique] = (blame, at_s)
+            name = _TRIES
             self.expect(unique)
         else:
             (unique,) = kinds.OUTCOME_HEAD.unpack_from(record.head)
@@ -44,32 +47,36 @@ class RecordedRequests:
         self._replace(unique, name, record.slot)
 
     def expect(self, unique: int) -> None:
-        """Expect a request again that an earlier worker may have left unanswered."""
+        """Note that the kernel may resend this request, because an earlier worker may not have answered it."""
         self._expected.add(unique)
         self.open.setdefault(unique, {})
         self.earlier.setdefault(unique, {})
 
     def begin(self, unique: int) -> None:
+        """Make this the current request, so that its changes and writes are recorded under its number."""
         CURRENT.set(unique)
         self.open.setdefault(unique, {})
 
     def came_again(self, unique: int, now_s: float) -> int:
-        """Note that the kernel has resent a request. Returns its blame for the deaths of workers, if they form a series."""
+        """Note that the kernel has resent a request. Returns its blame, or 0 if it had no attempt within SERIES_S."""
         self._expected.discard(unique)
         blame, at_s = self.tries.pop(unique, (0, now_s))
         return blame if now_s - at_s < SERIES_S else 0
 
     def note_try(self, unique: int, blame: int, now_s: float) -> None:
-        """Record that this worker has the request, and its blame if the worker dies now."""
+        """Record that this worker is handling the request, with the blame that a successor will find if it dies now."""
         head = kinds.TRIES_HEAD.pack(unique, blame, now_s)
         self.open.setdefault(unique, {})
         self._replace(unique, _TRIES, self._slots.put(kinds.TRIES, self._slots.next_order(), head))
 
     def keep(self, unique: int, name: str, response: bytes, *, again: bool = False, is_inherited: bool = False) -> None:
-        """Record the outcome of an unanswered request's first change of this kind. `again`: in place of the recorded one.
-        `is_inherited`: an earlier worker has made the change."""
-        kept = self.open.get(unique)
-        if kept is None or (name in kept and not again):
+        """Record the outcome of an unanswered request's change, under the name of the operation.
+
+        Only the first outcome with each name is kept, unless `again` is set. `is_inherited` means that an earlier worker has
+        made the change, so `repeated` must return this outcome.
+        """
+        slots = self.open.get(unique)
+        if slots is None or (name in slots and not again):
             return
         head = kinds.OUTCOME_HEAD.pack(unique) + name.encode()
         self._replace(unique, name, self._slots.put(kinds.OUTCOME, self._slots.next_order(), head, response))
@@ -77,28 +84,28 @@ class RecordedRequests:
             self.earlier[unique][name] = pb.Response.FromString(response)
 
     def repeated(self, unique: int, name: str) -> pb.Response | None:
-        """The outcome of a change that the request has made under an earlier worker. It is returned once."""
+        """Return the outcome of a change that the request made under an earlier worker, or None. Each is returned only once."""
         earlier = self.earlier.get(unique)
         return earlier.pop(name, None) if earlier else None
 
     def answered(self, unique: int) -> None:
-        """Call this after the reply."""
-        kept = self.open.pop(unique, None)
-        if kept:
-            for slot in kept.values():
+        """Drop a request's records. Call this only after the reply, because until then the kernel could resend it."""
+        slots = self.open.pop(unique, None)
+        if slots:
+            for slot in slots.values():
                 self._slots.drop(slot)
         if self.earlier:
             self.earlier.pop(unique, None)
 
     def all_resent(self) -> None:
-        """Treat the requests that did not come again as answered by earlier workers, now that the kernel's queue is empty."""
+        """Drop the records of requests that were not resent, and so had been answered. The kernel's queue must be empty."""
         for unique in self._expected:
             self.answered(unique)
         self._expected.clear()
         self.tries.clear()
 
     def _replace(self, unique: int, name: str, slot: int) -> None:
-        kept = self.open[unique]
-        if name in kept:
-            self._slots.drop(kept[name])
-        kept[name] = slot
+        slots = self.open[unique]
+        if name in slots:
+            self._slots.drop(slots[name])
+        slots[name] = slot

@@ -1,4 +1,4 @@
-"""The file of the takeover records. They are in shared memory, and outlast the process at any instruction.
+"""The file of the takeover records. They are in shared memory, and survive a crash of the process at any instruction.
 
     header, 64 KiB      magic, format version; at 64: whether records are missing; from 1024: the slot size of each slab
     slabs, 1088 KiB     slots of 17 * 2**k bytes, so that a write of 2**n bytes fits with its header
@@ -7,7 +7,7 @@
 The top 16 bits of an order are the number of the record's section. Each attached volume has one; the rest is in section 0.
 
 A record exists from the moment that its first byte is stored, and until that byte is cleared (invariant T1). Records never
-move or change. Nothing is synced: the records end with the machine, as the mount does.
+move or change. Nothing is synced: like the mount, the records need not survive a reboot.
 """
 
 from __future__ import annotations
@@ -29,27 +29,27 @@ from keelfs.base.log import get_logger
 #: A release that changes the meaning of a record must raise this number, and still read the previous format.
 FORMAT_VERSION: Final = 4
 SLABS_MAX: Final = 512
-MISSING: Final = -1  # instead of the slot of a record that found no room
+MISSING: Final = -1  # the slot of a record for which there was no room
 
 _MAGIC: Final = b"KeelTkvr"
 _START: Final = struct.Struct("<8sI")
 _INCOMPLETE_AT: Final = 64
 _TABLE_AT: Final = 1024
 _HEADER_BYTES: Final = 64 << 10
-_SMALLEST, _LARGEST = 3, 16
+_SMALLEST, _LARGEST = 3, 16  # size classes: a slot of class k has 17 * 2**k bytes
 _SLAB_BYTES: Final = 17 << _LARGEST
 _FILE_BYTES: Final = _HEADER_BYTES + SLABS_MAX * _SLAB_BYTES
 _SLOT: Final = struct.Struct("<IQII")  # after the kind: checksum, order, bytes of the head, bytes of data
 _HEAD_AT: Final = 1 + _SLOT.size
 _ORDER_BITS: Final = 48
-_PRIME: Final = 2**32 - 5  # folds the numbers of a slot into the checksum's first value
-_CHECKED_BYTES: Final = 512  # of the data; all of it would slow large writes down
+_PRIME: Final = 2**32 - 5  # reduces a record's kind, order and length to the checksum's seed
+_CHECKED_BYTES: Final = 512  # how much of the data the checksum covers; more would slow down large writes
 
 _log = get_logger(__name__)
 
 
 class DamagedRecords(ClientError):
-    """The records do not show what the mount has answered."""
+    """The takeover records are missing, incomplete or corrupt, so a successor cannot rely on them."""
 
 
 class SlotRecord(NamedTuple):
@@ -83,87 +83,97 @@ class Slots:
         self._missing = 0
 
     def load(self) -> list[SlotRecord]:
-        """All records by section, oldest first. Call this once, before `put`. Raises DamagedRecords."""
+        """Return all records, sorted by section and age. Call this once, before `put`. Raises DamagedRecords."""
         if self._map[_INCOMPLETE_AT]:
             raise DamagedRecords("it had no room for some records")
         records = []
-        for slab, size in enumerate(self._sizes):
-            if size and not _SMALLEST <= size <= _LARGEST:
+        for slab, size_class in enumerate(self._sizes):
+            if size_class and not _SMALLEST <= size_class <= _LARGEST:
                 raise DamagedRecords(f"slab {slab} has no valid size")
-            for at in _slots_of(slab, size) if size else ():
-                if self._map[at]:
-                    records.append(self._read(at, 17 << size))
+            for slot in _slots_of(slab, size_class) if size_class else ():
+                if self._map[slot]:
+                    records.append(self._read(slot, 17 << size_class))
                 else:
-                    self._free[size].append(at)
+                    self._free[size_class].append(slot)
         return sorted(records, key=lambda record: record.order)
 
-    def _read(self, at: int, capacity: int) -> SlotRecord:
-        checksum, order, head_bytes, data_bytes = _SLOT.unpack_from(self._map, at + 1)
-        start = at + _HEAD_AT
+    def _read(self, slot: int, capacity: int) -> SlotRecord:
+        checksum, order, head_bytes, data_bytes = _SLOT.unpack_from(self._map, slot + 1)
+        start = slot + _HEAD_AT
         checked = self._map[start : start + min(head_bytes + min(data_bytes, _CHECKED_BYTES), capacity)]
-        kind = self._map[at]
+        kind = self._map[slot]
         if _HEAD_AT + head_bytes + data_bytes > capacity or crc32(checked, (kind + order + data_bytes) % _PRIME) != checksum:
-            raise DamagedRecords(f"the record at byte {at} has a wrong checksum")
-        return SlotRecord(at, kind, order, checked[:head_bytes])
+            raise DamagedRecords(f"the record at byte {slot} has a wrong checksum")
+        return SlotRecord(slot, kind, order, checked[:head_bytes])
 
-    def data(self, at: int) -> bytes:
-        _, _, head_bytes, data_bytes = _SLOT.unpack_from(self._map, at + 1)
-        start = at + _HEAD_AT + head_bytes
+    def data(self, slot: int) -> bytes:
+        _, _, head_bytes, data_bytes = _SLOT.unpack_from(self._map, slot + 1)
+        start = slot + _HEAD_AT + head_bytes
         return self._map[start : start + data_bytes]
 
     def put(self, kind: int, order: int, head: bytes, data: bytes | memoryview = b"") -> int:
-        """Add a record, and return its slot. Without space, the file is incomplete until that record is dropped."""
-        data_at, count = _HEAD_AT + len(head), len(data)
-        size = max(((data_at + count - 1) // 17).bit_length(), _SMALLEST)
-        if size > _LARGEST or not (self._free[size] or self._grow(size)):
-            return self._miss()
-        at, memory = self._free[size].pop(), self._map
-        checksum = crc32(head, (kind + order + count) % _PRIME)
-        if count:
-            checksum = crc32(data[:_CHECKED_BYTES], checksum)
-            memory[at + data_at : at + data_at + count] = data
-        memory[at + 1 : at + data_at] = _SLOT.pack(checksum, order, len(head), count) + head
-        memory[at] = kind
-        return at
+        """Add a record, and return its slot.
 
-    def drop(self, at: int) -> None:
-        if at == MISSING:
+        If there is no room, return MISSING. The file is then marked as incomplete until that slot is dropped.
+        """
+        data_at, data_bytes = _HEAD_AT + len(head), len(data)
+        size_class = max(((data_at + data_bytes - 1) // 17).bit_length(), _SMALLEST)
+        if size_class > _LARGEST or not (self._free[size_class] or self._grow(size_class)):
+            return self._mark_incomplete()
+        slot = self._free[size_class].pop()
+        memory = self._map
+        checksum = crc32(head, (kind + order + data_bytes) % _PRIME)
+        if data_bytes:
+            checksum = crc32(data[:_CHECKED_BYTES], checksum)
+            memory[slot + data_at : slot + data_at + data_bytes] = data
+        memory[slot + 1 : slot + data_at] = _SLOT.pack(checksum, order, len(head), data_bytes) + head
+        # Store the kind last. This one byte makes the record exist, so a crash cannot leave half a record (invariant T1).
+        memory[slot] = kind
+        return slot
+
+    def drop(self, slot: int) -> None:
+        if slot == MISSING:
             self._missing -= 1
             self._map[_INCOMPLETE_AT] = bool(self._missing)
         else:
-            self._map[at] = 0
-            self._free[self._sizes[(at - _HEADER_BYTES) // _SLAB_BYTES]].append(at)
+            self._map[slot] = 0
+            self._free[self._sizes[(slot - _HEADER_BYTES) // _SLAB_BYTES]].append(slot)
 
-    def _miss(self) -> int:
+    def _mark_incomplete(self) -> int:
         if not self._missing:
             _log.warning("the takeover records' disk is full; a crash now would lose unsynced changes. Free some space")
         self._missing += 1
+        # Without this flag, a successor would trust the remaining records, and lose a change without reporting it.
         self._map[_INCOMPLETE_AT] = 1
         return MISSING
 
-    def _grow(self, size: int) -> bool:
+    def _grow(self, size_class: int) -> bool:
+        """Add a slab with slots of this size class. Returns False if the file or the disk is full."""
         slab = self._sizes.find(0)
         if slab < 0:
             return False
-        slots = _slots_of(slab, size)
+        slots = _slots_of(slab, size_class)
         try:
-            os.posix_fallocate(self._fd, slots.start, _SLAB_BYTES)  # a full disk would kill a process that writes to a mapping
+            # Allocate the blocks now. On a full disk, a write to the mapping would kill the process with SIGBUS.
+            os.posix_fallocate(self._fd, slots.start, _SLAB_BYTES)
         except OSError:
             return False
+        # Mark all slots as free before the table lists the slab. If `trim` could not punch it out, it still has old bytes,
+        # which a successor would read as records.
         self._map[slots.start : slots.stop : slots.step] = bytes(len(slots))
-        self._map[_TABLE_AT + slab] = self._sizes[slab] = size
-        self._free[size].extend(reversed(slots))
+        self._map[_TABLE_AT + slab] = self._sizes[slab] = size_class
+        self._free[size_class].extend(reversed(slots))
         return True
 
     def trim(self) -> None:
-        """Return the memory of empty slabs, except for one of each size."""
-        for size, free in enumerate(self._free):
-            slots = _SLAB_BYTES // (17 << size)
-            if len(free) < 2 * slots:
+        """Free the memory of empty slabs, except for one of each size."""
+        for size_class, free in enumerate(self._free):
+            slots_per_slab = _SLAB_BYTES // (17 << size_class)
+            if len(free) < 2 * slots_per_slab:
                 continue
-            counts = Counter([(at - _HEADER_BYTES) // _SLAB_BYTES for at in free])
-            empty = set(sorted(slab for slab, count in counts.items() if count == slots)[1:])
-            free[:] = [at for at in free if (at - _HEADER_BYTES) // _SLAB_BYTES not in empty]
+            counts = Counter([(slot - _HEADER_BYTES) // _SLAB_BYTES for slot in free])
+            empty = set(sorted(slab for slab, count in counts.items() if count == slots_per_slab)[1:])
+            free[:] = [slot for slot in free if (slot - _HEADER_BYTES) // _SLAB_BYTES not in empty]
             for slab in empty:
                 self._map[_TABLE_AT + slab] = self._sizes[slab] = 0
                 with contextlib.suppress(OSError):  # this file system cannot punch holes
@@ -175,17 +185,18 @@ class Slots:
 
 
 class Section:
-    """The part of the file that one volume uses. `found`: its records, oldest first."""
+    """The part of the file that one volume uses. `records` are its existing records, oldest first."""
 
-    def __init__(self, slots: Slots, number: int, found: Sequence[SlotRecord] = ()) -> None:
+    def __init__(self, slots: Slots, number: int, records: Sequence[SlotRecord] = ()) -> None:
         self.number = number
         self.put, self.drop, self.data = slots.put, slots.drop, slots.data
-        self.next_order = itertools.count((found[-1].order if found else number << _ORDER_BITS) + 1).__next__
+        last_order = records[-1].order if records else number << _ORDER_BITS
+        self.next_order = itertools.count(last_order + 1).__next__
 
 
-def _slots_of(slab: int, size: int) -> range:
+def _slots_of(slab: int, size_class: int) -> range:
     start = _HEADER_BYTES + slab * _SLAB_BYTES
-    return range(start, start + _SLAB_BYTES, 17 << size)
+    return range(start, start + _SLAB_BYTES, 17 << size_class)
 
 
 def _create(path: Path) -> None:

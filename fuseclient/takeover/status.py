@@ -1,4 +1,4 @@
-"""The status file of a state directory: what the holder tells processes that must not touch the mount."""
+"""The status file of a state directory, in which the holder reports to processes that must not access the mount."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Final
 STATUS_FILE: Final = "status.json"
 _BYTES_MAX: Final = 64 << 10
 _TEXT_MAX: Final = 2000
-_WARY: Final = os.O_NOFOLLOW | os.O_NONBLOCK
+_UNTRUSTED_OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK
 
 
 class HolderState(enum.StrEnum):
@@ -25,7 +25,7 @@ class HolderState(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HolderStatus:
-    """What a holder reports. `takeovers`: how many workers have continued the mount. `holder`: its host name."""
+    """A holder's status. `takeovers` counts the workers that have continued the mount, and `holder` is its host name."""
 
     state: HolderState = HolderState.STARTING
     error: str = ""
@@ -40,15 +40,20 @@ def write_status(directory: Path, status: HolderStatus) -> None:
 
 
 def read_status(directory: Path) -> HolderStatus | None:
-    """Read the status; None if it is missing or malformed. It may be hostile: follow no link, never block, cut long texts."""
+    """Read the holder's status, or return None if it is missing or malformed.
+
+    The file is not trusted, so this follows no symbolic link, never blocks, and truncates long strings.
+    """
     try:
         # With an opener, `open` also closes the descriptor when it refuses a directory.
-        with open(directory / STATUS_FILE, "rb", opener=lambda path, flags: os.open(path, flags | _WARY)) as file:
+        with open(
+            directory / STATUS_FILE, "rb", opener=lambda path, flags: os.open(path, flags | _UNTRUSTED_OPEN_FLAGS)
+        ) as file:
             if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
                 return None
-            found = json.loads(file.read(_BYTES_MAX))
-        error, version, holder = (str(found[name])[:_TEXT_MAX] for name in ("error", "version", "holder"))
-        return HolderStatus(HolderState(found["state"]), error, version, int(found["takeovers"]), holder)
+            fields = json.loads(file.read(_BYTES_MAX))
+        error, version, holder = (str(fields[name])[:_TEXT_MAX] for name in ("error", "version", "holder"))
+        return HolderStatus(HolderState(fields["state"]), error, version, int(fields["takeovers"]), holder)
     except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return None
 

@@ -1,7 +1,7 @@
-"""Records the junctions that a mount has met, and the volume of each inode below them (invariant T7).
+"""Records the junctions that a mount has encountered, and the volume of each inode below them (invariant T7).
 
 A successor serves as soon as it has resumed the mounted volume. It resumes the attached ones in the background, and only their
-own calls wait for that. So a Raft group that is away does not stop the other volumes.
+own calls wait for that. So a Raft group that is unreachable does not stop the other volumes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ _log = get_logger(__name__)
 
 
 class RecordedTree(TreeLog):
-    """The recorded volumes of a mount. `top`: the mounted one. `is_proven`: an earlier worker had the same settings."""
+    """The recorded volumes of a mount.
+
+    `top` is the mounted volume. `is_proven` means that an earlier worker has served with the same settings.
+    """
 
     def __init__(self, records: TakeoverRecords, top: RecordedVolume, *, is_proven: bool) -> None:
         self.top = top
@@ -43,7 +46,7 @@ class RecordedTree(TreeLog):
         return iter((self.top, *self._attached.values()))
 
     def volume_of(self, ino: int) -> RecordedVolume | None:
-        """The recorded volume of an inode; None if that has no session."""
+        """Return the volume that contains an inode, or None if that volume has no session."""
         volumes = self._volumes
         if volumes is None or (home := volumes.homes.of(ino)) is volumes.top:
             return self.top
@@ -55,6 +58,7 @@ class RecordedTree(TreeLog):
         )
 
     def _ended(self, name: str, has_loss: bool) -> None:
+        # The volume's records are about to be removed. Keep the loss in a note, so that its next session reports it.
         if has_loss and self._attached[name].continues:
             self._records.tree.set_loss(name, is_due=True)
         del self._attached[name]
@@ -64,10 +68,10 @@ class RecordedTree(TreeLog):
 
     def restore(self, volumes: AttachedVolumes) -> None:
         self._volumes, notes = volumes, self._records.tree
-        for above, shown, attr in notes.junctions:
-            junction = volumes.junctions[attr.ino] = Junction(attr, volumes.named(above))
-            if shown:
-                junction.volume = volumes.named(shown)
+        for parent_name, attached_name, attr in notes.junctions:
+            junction = volumes.junctions[attr.ino] = Junction(attr, volumes.named(parent_name))
+            if attached_name:
+                junction.volume = volumes.named(attached_name)
                 junction.volume.junction = junction
         volumes.moves.update({ino: volumes.named(name) for ino, name in notes.moves.items()})
         for (name, number), bitmap in notes.homes.items():
@@ -98,8 +102,10 @@ class RecordedTree(TreeLog):
             self._drop_homes()
 
     def _drop_homes(self) -> None:
-        """Drop an eighth of the bitmaps from the records, unused ones first; this worker keeps its copies. The newer half
-        stays, because `referenced` lacks the inodes whose answers are still on their way."""
+        """Drop an eighth of the bitmaps from the records, unused ones first. This worker keeps them in memory.
+
+        The newer half is never dropped, because `referenced` lacks the inodes whose answers have not been sent yet.
+        """
         notes = self._records.tree
         opened = {range_of(handle.ino) for handle in self._records.handles.values()}
         referenced = set(map(range_of, self.referenced))
@@ -111,27 +117,28 @@ class RecordedTree(TreeLog):
 
     def unsaved(self) -> list[str]:
         lost = (name for name, is_due in self._records.tree.losses.items() if is_due and name != ANY_VOLUME)
-        return [*lost, *(name for name, one in self._attached.items() if one.awaits_recovery and one.has_unsaved)]
+        return [*lost, *(name for name, volume in self._attached.items() if volume.awaits_recovery and volume.has_unsaved)]
 
     def released(self, volume: AttachedVolume, ino: int, fh: int) -> None:
         if volume.name in self._attached:
             self._attached[volume.name].release(ino, fh)
 
     def resume(self) -> None:
-        """Call this before the first request, and `stop` after the last."""
+        """Start to resume the attached volumes. Call this before the first request, and `stop` after the last."""
         self.top.begin_serving()
         for name, volume in self._attached.items():
             self._resuming.start(self._resume(name, volume))
 
     async def _resume(self, name: str, volume: RecordedVolume) -> None:
         assert self._volumes is not None
-        complaint = ""
+        last_error = ""
         while volume.awaits_recovery and self._attached.get(name) is volume:
             try:
                 await self._volumes.client_of(self._volumes.named(name))
             except FsError as error:
-                if complaint != (complaint := str(error)):
-                    _log.error("an attached volume cannot be taken over, and its calls fail", volume=name, why=complaint)
+                if str(error) != last_error:
+                    last_error = str(error)
+                    _log.error("an attached volume cannot be taken over, and its calls fail", volume=name, why=last_error)
                 await asyncio.sleep(_RETRY_S)
 
     async def stop(self) -> None:

@@ -11,7 +11,7 @@ from keelfs.client.junctions.volumes import Junction
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.notes import WorkerNotes
 
-ANY_VOLUME: Final = ""  # lost records may have had changes of each
+ANY_VOLUME: Final = ""  # stands for all volumes, because lost records may have had changes of any
 _NUMBER_BYTES: Final = 8
 _BITMAP: Final = struct.Struct(f"{BITMAP_BYTES}s")
 
@@ -25,14 +25,15 @@ class TreeNotes:
         volume, _, subdir = notes.inherited.get(kinds.URL_NOTE, b"").partition(b"/")
         self.url = volume.decode(), subdir
         parts = (value.split(b"/", 2) for value in notes.take(kinds.JUNCTION_NOTE).values())
-        self.junctions = [(above.decode(), shown.decode(), Attr(attr)) for above, shown, attr in parts]
+        self.junctions = [(parent.decode(), attached.decode(), Attr(attr)) for parent, attached, attr in parts]
         self.moves = {int.from_bytes(ino): name.decode() for ino, name in notes.take(kinds.MOVE_NOTE).items()}
-        #: The bitmaps by volume and number, least recently shown first. Inherited ones are in the order of their last change.
+        #: The bitmaps by volume and number, least recently used first. Inherited ones are in the order of their last change.
         self.homes = {
             (name[_NUMBER_BYTES:].decode(), int.from_bytes(name[:_NUMBER_BYTES])): int.from_bytes(_BITMAP.unpack(value)[0])
             for name, value in notes.take(kinds.HOMES_NOTE).items()
         }
-        #: True: must report. False: has opened since, which overrides ANY_VOLUME. Absent: as ANY_VOLUME.
+        #: By volume: True if it must report a loss, and False if it has been opened since, which overrides ANY_VOLUME. For a
+        #: volume without an entry, ANY_VOLUME applies.
         self.losses = {name.decode(): bool(int(value)) for name, value in notes.take(kinds.LOSS_NOTE).items()}
 
     def has_loss(self, volume: str) -> bool:
@@ -49,15 +50,15 @@ class TreeNotes:
     def set_junction(self, ino: int, junction: Junction | None) -> None:
         value = None
         if junction is not None:
-            shown = junction.bound
-            value = f"{junction.above.name}/{'' if shown is None else shown.name}/".encode() + junction.attr.raw
+            attached = junction.bound
+            value = f"{junction.above.name}/{'' if attached is None else attached.name}/".encode() + junction.attr.raw
         self._notes.set(kinds.JUNCTION_NOTE + ino.to_bytes(_NUMBER_BYTES), value)
 
     def set_move(self, ino: int, target: str | None) -> None:
         self._notes.set(kinds.MOVE_NOTE + ino.to_bytes(_NUMBER_BYTES), None if target is None else target.encode())
 
     def set_homes(self, volume: str, number: int, bitmap: int) -> None:
-        """Save one bitmap of a volume's homes. An empty bitmap removes the note."""
+        """Save one bitmap of the inodes that belong to a volume (junctions/homes.py). An empty bitmap removes the note."""
         if self.homes.pop((volume, number), 0) != bitmap:
             name = kinds.HOMES_NOTE + number.to_bytes(_NUMBER_BYTES) + volume.encode()
             self._notes.set(name, bitmap.to_bytes(BITMAP_BYTES) if bitmap else None)

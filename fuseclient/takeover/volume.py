@@ -1,4 +1,4 @@
-"""Joins the client of one volume to its takeover records: the mounted volume, or one that is attached to it."""
+"""Connects the client of one volume, mounted or attached, to its takeover records."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ if TYPE_CHECKING:
 
 
 class RecordedVolume(VolumeLog):
-    """A volume with takeover records. `continues`: an earlier worker has begun the session. `ended` is called when the session
-    is over, with whether changes are lost that no file system has learned of."""
+    """A volume with takeover records.
+
+    `continues` means that an earlier worker has started the session. `ended` is called when the session is over. Its argument
+    is true if changes were lost, and no file system has been notified of that.
+    """
 
     def __init__(
         self,
@@ -33,8 +36,11 @@ class RecordedVolume(VolumeLog):
         is_on_trial: bool = False,
         ended: Callable[[bool], None] = lambda _: None,
     ) -> None:
-        self.records, self.continues, self.write_log = records, continues, records.writes.file
-        self.is_proven = is_proven and bool(records.inherited_inodes or self.has_unsaved)  # the earlier worker has served it
+        self.records = records
+        self.continues = continues
+        self.write_log = records.writes.file
+        # Only open files or unsaved changes prove that the earlier worker has served this volume.
+        self.is_proven = is_proven and bool(records.inherited_inodes or self.has_unsaved)
         self._released: set[tuple[int, int]] = set()
         self._is_on_trial = is_on_trial
         self._ended = ended
@@ -80,7 +86,10 @@ class RecordedVolume(VolumeLog):
         self._released.add((ino, fh))
 
     def begin_serving(self) -> None:
-        """Call this when the file system reaches the kernel, before its first request."""
+        """Invalidate what the kernel has cached from earlier workers, because changes may have been missed since.
+
+        Call this once the file system is connected to the kernel, before its first request.
+        """
         assert self._recovered is not None
         if self.continues:
             cache = self._recovered[1].cache
@@ -88,7 +97,7 @@ class RecordedVolume(VolumeLog):
             cache.reconnected()
 
     async def close(self) -> None:
-        """Close the session, unless it is inherited and still awaits recovery: its end would drop the records."""
+        """Close the session, unless it is inherited and not recovered yet. Closing that one would drop its records."""
         if self.awaits_recovery and self.records.changes.session is not None:
             return
         has_loss = self._recovered is None and self.records.changes.loss_slot is not None
@@ -100,6 +109,7 @@ class RecordedVolume(VolumeLog):
     # --- leaving
 
     async def store(self) -> None:
+        """Flush the dirty data, and wait until the service has answered the pending changes."""
         if self._recovered is None:
             return
         data, files = self._recovered

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from keelfs.client.filesystem import FileSystem
 
 LEAVE_SIGNAL: Final = OWN_SIGNAL
-#: How long a leaving worker stores data while it still serves, and how long afterwards.
+#: How long an exiting worker stores data while it still serves requests, and how long after it has stopped reading them.
 STORE_S: Final = 5.0
 DRAIN_S: Final = 2.0
 _TRIM_S: Final = 10.0
@@ -57,7 +57,7 @@ def send_to_holder(channel: socket.socket, message: dict[str, Any], *fds: int) -
 
 
 def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
-    """End the process without cleaning up."""
+    """Report an error, and exit without cleaning up, which would close the session that a successor needs."""
     if isinstance(error, ClientError):
         send_to_holder(channel, {"error": str(error), "exit_code": error.exit_code})
     else:
@@ -66,9 +66,12 @@ def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
 
 
 class Worker:
-    """The process that serves a mount. `continues`: an earlier worker has served it. `is_proven`: with the same settings."""
+    """The process that serves a mount.
 
-    tree: RecordedTree  # after `connect`
+    `continues` means that an earlier worker has served the mount, and `is_proven` that it did so with the same settings.
+    """
+
+    tree: RecordedTree  # set by `connect`
 
     def __init__(
         self,
@@ -81,8 +84,11 @@ class Worker:
         is_on_trial: bool,
         replace_holder: Callable[[int], None] | None,
     ) -> None:
-        """`fd`: None if this worker has to mount. `is_on_trial`: the previous holder goes on if this worker fails.
-        `replace_holder` starts a holder with a descriptor; it is None with --attach. Raises ClientError."""
+        """Lock the state directory, and load the connection and the records. Raises ClientError.
+
+        `fd` is the FUSE descriptor, or None if this worker has to mount. With `is_on_trial`, the previous holder resumes if
+        this worker fails. `replace_holder` starts a new holder with a descriptor; it is None with --attach.
+        """
         self.is_proven = is_proven
         self._is_on_trial = is_on_trial
         self.directory = directory
@@ -93,6 +99,7 @@ class Worker:
         self._leaving: asyncio.Task[None] | None = None
         self._modules = set(sys.modules)
         with failing_as(f"cannot use the state directory {directory}"):
+            # Lock first. If the previous worker were still running, both would change the records and serve resent requests.
             self._lock = lock_for_life(directory)
             if fd is None:
                 (directory / CONNECTION_FILE).unlink(missing_ok=True)
@@ -107,16 +114,19 @@ class Worker:
 
     @property
     def mounts(self) -> bool:
-        """Whether this worker calls mount(2). The others must not access the mountpoint."""
+        """Whether this worker calls mount(2). If not, it must not access the mountpoint."""
         return self._connection is None
 
     def has(self, flag: InitFlag, *, wanted: bool) -> bool:
-        """Whether the connection has this capability; the first worker decides."""
+        """Whether the connection has this capability: `wanted` for the first worker, and what was negotiated for later ones."""
         return wanted if self._saved is None else self._saved.agreed.has(flag)
 
     def skips_opens(self, snapshot: int, *, wanted: bool) -> bool:
-        """Whether the kernel sends no opens; the first worker decides. `snapshot`: the number of the one that the root is in
-        now, or 0. Raises ClientError if the kernel has cached another one."""
+        """Return whether the mount works without OPEN requests. The first worker decides this, by `wanted`.
+
+        `snapshot` is the number of the snapshot that now contains the root, or 0. Raises ClientError if the kernel's caches
+        belong to another snapshot.
+        """
         without_opens = f"{self._source}{WITHOUT_OPENS}{snapshot}"
         if self._saved is None:
             self._source = without_opens if wanted else self._source
@@ -127,7 +137,7 @@ class Worker:
 
     @contextlib.contextmanager
     def keeping_session(self) -> Iterator[None]:
-        """Exit at an exception, if a successor will need the session."""
+        """Exit at once on an exception if a successor will need the session, which normal cleanup would close."""
         try:
             yield
         except BaseException as error:
@@ -136,14 +146,14 @@ class Worker:
             raise
 
     async def connect(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient:
-        """Like `MetaClient.connect`, but resumes the session of an earlier worker, and follows junctions as that one did."""
+        """Like `MetaClient.connect`, but resumes the session of an earlier worker, and follows junctions as that worker did."""
 
-        async def attempt(found: VolumeUrl) -> MetaClient:
-            if found != url:
-                self.records.tree.set_url(found.volume, found.subdir)
+        async def attempt(target: VolumeUrl) -> MetaClient:
+            if target != url:
+                self.records.tree.set_url(target.volume, target.subdir)
             top = RecordedVolume(self.records.top, continues=self.continues, is_on_trial=self._is_on_trial)
             self.tree = RecordedTree(self.records, top, is_proven=self.is_proven)
-            return await top.connect(found, name, **options)
+            return await top.connect(target, name, **options)
 
         volume, subdir = self.records.tree.url
         return await following(replace(url, volume=volume, subdir=subdir) if volume else url, attempt)
@@ -151,7 +161,8 @@ class Worker:
     async def recover(self, parts: DataParts, files: FileSystem, dirty_bytes_max: int) -> None:
         """Connect the mounted volume's file system to the records, and give it the state of earlier workers."""
         self.records.space.limit = min(self.records.space.limit, dirty_bytes_max)
-        # No worker issues a handle per microsecond, so the numbers of earlier ones are lower.
+        # New handles must differ from all that the kernel still has, including those without a record. Start at the time in
+        # microseconds: no worker issues handles that fast, so all earlier numbers are lower.
         files.cache.handles.begin_at(time.monotonic_ns() // 1000, above=max(self.records.handles, default=0))
         await self.tree.top.recover(parts.data, parts.keyring, files)
 
@@ -160,28 +171,32 @@ class Worker:
         self,
         mountpoint: Path,
         options: kernel_mount.MountOptions,
-        chosen: DriverOptions,
+        driver_options: DriverOptions,
         operations: Operations,
         meter: RequestMeter | None,
     ) -> AsyncIterator[RecordingDriver]:
-        connection, saved = await self._open(mountpoint, options, chosen)
+        """Mount or continue the connection, report to the holder, and yield the driver that serves it."""
+        connection, saved = await self._open(mountpoint, options, driver_options)
         self._has_served = True
         mounted = kernel_mount.KernelMount(saved.path, connection.fd, saved.device)
         mounted.set_read_ahead()
         is_owner = self._replace_holder is not None
         driver = RecordingDriver(
-            connection, operations, chosen, self.records, self.tree, mount=mounted if is_owner else None, meter=meter
+            connection, operations, driver_options, self.records, self.tree, mount=mounted if is_owner else None, meter=meter
         )
         driver.begin(saved.agreed, continues=self.continues)
         self.tree.resume()
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(LEAVE_SIGNAL, self._leave, driver)
         if is_owner:
+            # The holder never writes to the channel, so it becomes readable only when the holder has died.
             loop.add_reader(self._channel, self._holder_died, driver, connection.fd)
         else:
+            # Another process owns the mount, which outlives this worker. A normal stop would close the session.
             driver.instead_of_stop = self._leave
         trimming = self._tasks.start(self._trim())
-        # Before the first request: the holder must not take a request that kills workers for a failure to start.
+        # Report before reading the first request. Otherwise the holder would count a request that crashes workers as a failure
+        # to start, and give up.
         modules = [name for name in list(sys.modules) if name not in self._modules]
         send_to_holder(self._channel, {"continues": self.continues, "modules": modules})
         yield driver
@@ -192,15 +207,16 @@ class Worker:
         await self.tree.stop()
 
     async def _open(
-        self, mountpoint: Path, options: kernel_mount.MountOptions, chosen: DriverOptions
+        self, mountpoint: Path, options: kernel_mount.MountOptions, driver_options: DriverOptions
     ) -> tuple[FuseConnection, SavedConnection]:
         if self._connection is not None:
-            return self._connection, self._saved or self._connection.answer_init(chosen, self._source, "", None)
+            return self._connection, self._saved or self._connection.answer_init(driver_options, self._source, "", None)
         mounted = await asyncio.to_thread(kernel_mount.mount, mountpoint, options)
+        # Pass the descriptor on at once. While this process has the only copy, its death would abort the connection.
         send_to_holder(self._channel, {"mounted": True}, mounted.fd)
         try:
             connection = FuseConnection(self.directory, mounted.fd)
-            return connection, connection.answer_init(chosen, self._source, mounted.path, mounted.device)
+            return connection, connection.answer_init(driver_options, self._source, mounted.path, mounted.device)
         except BaseException:
             await asyncio.to_thread(mounted.unmount)
             raise
@@ -220,20 +236,22 @@ class Worker:
             self._leave(driver)
 
     def _leave(self, driver: RecordingDriver) -> None:
-        self._leaving = self._leaving or self._tasks.start(self._left(driver))
+        self._leaving = self._leaving or self._tasks.start(self._store_and_exit(driver))
 
-    async def _left(self, driver: RecordingDriver) -> None:
-        """Store what can be stored quickly, return the leases, and exit. Other mounts should not wait for a late successor."""
+    async def _store_and_exit(self, driver: RecordingDriver) -> None:
+        """Store what can be stored quickly, return the leases, and exit with the session still open."""
+        # Store most of the data while still serving, which keeps the pause short. What remains is in the records.
         await asyncio.wait([self._tasks.start(self._store([]))], timeout=STORE_S)
         if driver.has_ended:  # unmounted: there will be no successor
             return
         await asyncio.wait([self._tasks.start(self._store(driver.stop_reading()))], timeout=DRAIN_S)
+        # If the leases were kept, other mounts would have to wait for the successor, which may start late.
         for volume in self.tree:
             volume.return_leases()
-        await asyncio.sleep(0.001)  # the event loop writes the frames
+        await asyncio.sleep(0.001)  # let the event loop send the frames
         os._exit(ExitCode.OK)
 
-    async def _store(self, first: list[asyncio.Future[Any]]) -> None:
-        if first:
-            await asyncio.wait(first)
+    async def _store(self, operations: list[asyncio.Future[Any]]) -> None:
+        if operations:
+            await asyncio.wait(operations)
         await asyncio.gather(*(volume.store() for volume in self.tree))

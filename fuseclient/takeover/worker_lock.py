@@ -22,26 +22,32 @@ _FILE: Final = "worker.lock"
 _BYTES: Final = 128  # more than a mutex or its attributes have on any platform
 _SHARED: Final = 1  # PTHREAD_PROCESS_SHARED
 _ROBUST: Final = 1  # PTHREAD_MUTEX_ROBUST
-_LOOK_AGAIN_S: Final = 0.005
+_POLL_S: Final = 0.005
 
 
 def lock_for_life(directory: Path) -> object:
-    """Wait until the main thread of the previous worker has died. Keep the result until the process exits. Raises OSError."""
+    """Lock the state directory, waiting until the previous worker's main thread has died. Raises OSError.
+
+    Returns the mutex. Keep a reference to it until the process exits, so that it stays mapped.
+    """
     libc = ctypes.CDLL(None)
     fd = os.open(directory / _FILE, os.O_RDWR | os.O_CREAT, 0o600)
     os.posix_fallocate(fd, 0, _BYTES)
     mutex = (ctypes.c_char * _BYTES).from_buffer(mmap.mmap(fd, _BYTES))
     while True:
-        if try_lock(fd):  # the mutex may be new, or left from before a reboot
+        if try_lock(fd):
+            # No other process has the file locked, so none uses the mutex. Initialize it: it may be new, or still locked from
+            # before a reboot.
             attributes = ctypes.create_string_buffer(_BYTES)
             libc.pthread_mutexattr_init(attributes)
             libc.pthread_mutexattr_setpshared(attributes, _SHARED)
             libc.pthread_mutexattr_setrobust(attributes, _ROBUST)
             libc.pthread_mutex_init(mutex, attributes)
+        # The shared lock keeps later workers from initializing the mutex while this one holds it.
         fcntl.flock(fd, fcntl.LOCK_SH)
-        result = libc.pthread_mutex_trylock(mutex)
-        if result == errno.EOWNERDEAD:
-            result = libc.pthread_mutex_consistent(mutex)
-        if not result:
+        error_code = libc.pthread_mutex_trylock(mutex)
+        if error_code == errno.EOWNERDEAD:
+            error_code = libc.pthread_mutex_consistent(mutex)
+        if not error_code:
             return mutex
-        time.sleep(_LOOK_AGAIN_S)
+        time.sleep(_POLL_S)

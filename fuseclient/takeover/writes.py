@@ -1,10 +1,11 @@
 """Written data that is not committed yet. Each write is a record, until a recorded or answered commit covers it.
 
 A file's appends and its other writes are committed separately, each in the order of writing. So a commit covers all writes of
-one of the two sorts up to some order (invariant T4). A successor writes the remaining ones again.
+one of the two types up to some position (invariant T4). A successor writes the remaining ones again.
 
-The records are bounded: at half of the limit, a volume that is written flushes all its files. At the limit, its writers wait
-for that, except for users with few records. They never wait for another volume, whose servers may be away.
+The size of the records is limited. At half of the limit, a volume that is being written flushes all its files. At the limit,
+its writers wait for that flush, except for users with few records. They never wait for another volume, whose servers may be
+unreachable.
 
 On an encrypted volume, each worker encrypts the data with a key of its own, which the records hold wrapped by a data key.
 """
@@ -28,14 +29,17 @@ from keelfs.objects import cipher
 from keelfs.protos import meta_pb2 as pb
 
 BYTES_MAX: Final = 128 << 20
-_EXTRA_BYTES: Final = 512  # of a record: its slot's header and waste, and the objects here
+_EXTRA_BYTES: Final = 512  # overhead per record: the slot's header and padding, and the Python objects
 _CONTEXT: Final = b"takeover records"
-_NO_OFFSET: Final = -1  # of a record that only sets the mtime
+_NO_OFFSET: Final = -1  # the offset of a record that only sets the mtime
 
 
 class RecordedWrite(NamedTuple):
-    """A write that is not committed yet. `offset`: where this worker has put the data; that of an append differs between
-    workers. `version`: of the file, as the mount knew it."""
+    """A write that is not committed yet.
+
+    `offset` is where this worker has put the data. For an append, it can differ between workers. `version` is the file's
+    version as the mount knew it at the time.
+    """
 
     order: int
     slot: int
@@ -54,7 +58,7 @@ class RecordedWrite(NamedTuple):
 class WriteSpace:
     """The bytes that the writes of a mount's volumes take in the records."""
 
-    attached: Sized  # the volumes beside the mounted one
+    attached: Sized  # the volumes other than the mounted one
     limit: int = BYTES_MAX
     used: int = 0
     by_user: HeldByUser = field(default_factory=HeldByUser)
@@ -73,16 +77,18 @@ class RecordedWrites:
         self.storing = BackgroundTasks()  # at most one call of `store`
         self.version_of: Callable[[int], int] = lambda ino: 0
         self.files: set[FileWrites] = set()  # those with records
-        self.inherited: dict[int, FileWrites] = {}  # by inode: writes of earlier workers that are not written again yet
+        self.inherited: dict[int, FileWrites] = {}  # by inode: writes of earlier workers that are not replayed yet
         self.replaying: RecordedWrite | None = None
-        #: By inode: the file whose commit is about to be made, and the order up to which that covers writes.
+        #: By inode: the writes that are about to be committed, and the order of the last one that the commit covers.
         self.committing: dict[int, tuple[FileWrites, int]] = {}
         self._data_keys: list[bytes] = []
         self._cipher: cipher.Cipher | None = None
         self._wrapped_key = b""
         self._requests = requests
         self._space = space
-        self._fresh_bytes = 0  # since `store` was last called; data that cannot be stored must not cause a flush per write
+        # Bytes recorded since `store` was last called. Without this count, data that cannot be stored would cause a flush on
+        # every write.
+        self._fresh_bytes = 0
 
     def load(self, record: SlotRecord) -> None:
         ino, offset, unique, mtime_ns, version, append, kill_priv = kinds.WRITE_HEAD.unpack_from(record.head)
@@ -96,6 +102,7 @@ class RecordedWrites:
         self._space.add(0, size + _EXTRA_BYTES)
         self._fresh_bytes += size + _EXTRA_BYTES
         if size:
+            # The worker may have died before it answered this WRITE. If the kernel resends it, it must not be applied again.
             self._requests.expect(unique)
             self._requests.earlier[unique][WRITTEN] = pb.Response(bytes_done=size)
 
@@ -103,6 +110,7 @@ class RecordedWrites:
         """Encrypt recorded writes with the newest of `data_keys` (oldest first). An unencrypted volume has no keys."""
         self._data_keys = list(data_keys)
         if self._data_keys:
+            # The nonce is the record's order, which a successor may use again. So each worker needs a key of its own.
             key = cipher.new_key()
             self._cipher, self._wrapped_key = cipher.Cipher(key, _CONTEXT), cipher.wrap(self._data_keys[-1], key)
 
@@ -117,7 +125,8 @@ class RecordedWrites:
         stored = self.slots.data(write.slot)
         if not write.wrapped_key:
             return stored
-        key = next(filter(None, (cipher.unwrap(outer, write.wrapped_key) for outer in reversed(self._data_keys))), None)
+        candidates = (cipher.unwrap(data_key, write.wrapped_key) for data_key in reversed(self._data_keys))
+        key = next(filter(None, candidates), None)
         data = None if key is None else cipher.Cipher(key, _CONTEXT).decrypt(write.order, stored)
         if data is None:
             raise FsError(errno.EIO, "a write in the takeover records cannot be decrypted")
@@ -127,20 +136,23 @@ class RecordedWrites:
         return FileWrites(self, ino)
 
     def grown(self, size: int) -> Awaitable[None] | None:
-        """Count a new record. Returns what the writer has to wait for."""
+        """Account for a new record of `size` bytes, and start a flush if needed. Returns an awaitable if the writer
+        must wait.
+        """
         space = self._space
         space.add(USER.get(), size + _EXTRA_BYTES)
         self._fresh_bytes += size + _EXTRA_BYTES
         if self.storing.is_busy:
-            is_over = space.by_user.must_wait(USER.get(), space.used, space.limit)
-            return _ended([*self.storing]) if size and is_over else None
-        # Each volume has an equal share.
+            is_over_limit = space.by_user.must_wait(USER.get(), space.used, space.limit)
+            return _wait_for_flushes([*self.storing]) if size and is_over_limit else None
+        # Flush if the records are half full, and this volume has written half of its equal share since its last flush.
         if 2 * min(space.used, self._fresh_bytes * (1 + len(space.attached))) > space.limit and self.store is not None:
             self._fresh_bytes = 0
             self.storing.start(self.store())
         return None
 
     def drop(self, write: RecordedWrite) -> None:
+        # If the WRITE is still unanswered, save its outcome first. Otherwise a successor would apply it again (invariant T3).
         if write.size and write.unique in self._requests.open:
             self._requests.keep(write.unique, WRITTEN, pb.Response(bytes_done=write.size).SerializeToString())
         self.slots.drop(write.slot)
@@ -150,54 +162,59 @@ class RecordedWrites:
 class FileWrites:
     """The records of one writer. Implements WriteLog (data/writer.py)."""
 
-    __slots__ = ("_all", "_queues", "ino", "mark")
+    __slots__ = ("_queues", "_volume_writes", "ino", "mark")
 
     def __init__(self, writes: RecordedWrites, ino: int) -> None:
         self.ino = ino
         self.mark = 0
-        self._all = writes
+        self._volume_writes = writes
         self._queues: tuple[deque[RecordedWrite], deque[RecordedWrite]] = (deque(), deque())  # other writes, appends
 
     def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
-        writes = self._all
+        writes = self._volume_writes
         if writes.replaying is not None:
             self.add(writes.replaying._replace(offset=offset))
             return None
-        order, unique, version = writes.slots.next_order(), CURRENT.get(), writes.version_of(self.ino)
+        order = writes.slots.next_order()
+        unique = CURRENT.get()
+        version = writes.version_of(self.ino)
         head = kinds.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, version, append, kill_priv)
         slot = writes.put(order, head, data)
         self.add(RecordedWrite(order, slot, len(data), offset, unique, mtime_ns, version, append, kill_priv, user=USER.get()))
         return writes.grown(len(data))
 
     def dated(self, mtime_ns: int) -> None:
-        replaying = self._all.replaying
-        if any(self._queues) if replaying is None else not replaying.size:
+        replaying = self._volume_writes.replaying
+        needs_record = any(self._queues) if replaying is None else not replaying.size
+        if needs_record:
             # Appends are committed last, and the last commit decides the time.
             self.wrote(_NO_OFFSET, memoryview(b""), mtime_ns, append=bool(self._queues[True]), kill_priv=False)
 
     def commits(self, mark: int, appended_end: int) -> None:
         if appended_end:
             mark = max((write.order for write in self._queues[True] if write.offset < appended_end and write.size), default=0)
-        self._all.committing[self.ino] = (self, mark)
+        self._volume_writes.committing[self.ino] = (self, mark)
 
     def stored(self, mark: int) -> None:
-        self._all.committing.pop(self.ino, None)
-        if self in self._all.files:  # under a lease, the commit's record has dropped the writes already
+        self._volume_writes.committing.pop(self.ino, None)
+        if self in self._volume_writes.files:  # under a lease, the commit's record has dropped the writes already
             self.committed(mark, append=False)
             self.committed(mark, append=True)
 
     def add(self, write: RecordedWrite) -> None:
         self._queues[write.append].append(write)
         self.mark = write.order
-        self._all.files.add(self)
+        self._volume_writes.files.add(self)
 
     def committed(self, mark: int, *, append: bool) -> None:
-        """Drop the writes of one sort up to an order. The oldest go first: writing the newer ones again would do no harm."""
+        """Drop the appends, or the other writes, up to the order `mark`."""
         queue = self._queues[append]
+        # Drop the oldest first. After a crash in between, replaying the newer writes does no harm, but replaying only an older
+        # one would overwrite newer data.
         while queue and queue[0].order <= mark:
-            self._all.drop(queue.popleft())
+            self._volume_writes.drop(queue.popleft())
         if not any(self._queues):
-            self._all.files.discard(self)
+            self._volume_writes.files.discard(self)
 
     def version(self) -> int:
         """The file's version at its last recorded write."""
@@ -207,11 +224,11 @@ class FileWrites:
         return min((queue[0] for queue in self._queues if queue), default=None)
 
     def remove(self, oldest: RecordedWrite) -> None:
-        """Forget a write, whose record another FileWrites has taken."""
+        """Remove the oldest write without dropping its record, which another FileWrites has taken over."""
         self._queues[oldest.append].popleft()
         self.committed(0, append=False)
 
 
-async def _ended(flushes: list[asyncio.Future[object]]) -> None:
-    """Wait for these flushes only: other writers may start the next one at once, again and again."""
+async def _wait_for_flushes(flushes: list[asyncio.Future[object]]) -> None:
+    """Wait for these flushes only. Waiting until none runs could starve, because other writers keep starting new ones."""
     await asyncio.wait(flushes)
