@@ -1,5 +1,7 @@
-"""A real cluster, real mounts, real faults, and a judge: every promise of docs/internals/jepsen.md, tried.
-`python -m jepsen --help`."""
+"""Tests the guarantees in docs/internals/jepsen.md on a real cluster with real mounts, under injected faults.
+
+See `python -m jepsen --help`.
+"""
 
 import os
 

@@ -1,8 +1,9 @@
 """The cluster under test: nodes and mounts as real processes, each on a host of the lab.
 
-This process must be in the lab's hub (`Lab.enter`), so that it reaches the nodes.
-It never opens a file on a mount: whoever starts a process would give it that file for a moment, and wait for a cluster that a
-fault has stopped. Programs on mounts are processes of their own (worker.py).
+This process must be in the lab's hub (`Lab.enter`), so that it can reach the nodes.
+
+It never opens a file on a mount. Any child process would briefly inherit that file, so starting one could block on a cluster
+that a fault has stopped. The programs that use the mounts run as separate processes (worker.py).
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar
 from jepsen.clock import Clock
 from jepsen.disk import Disk
 from jepsen.errors import HarnessError
-from jepsen.founding import PATIENCE_S, add_groups, found_cluster, make_certificates
+from jepsen.founding import TIMEOUT_S, add_groups, found_cluster, make_certificates
 from jepsen.group import BLOCK_BYTES, Group
 from jepsen.mirror import Mirror
 from jepsen.node import Node
@@ -58,9 +59,9 @@ if TYPE_CHECKING:
     from keelfs.admin.node.state_comparison import Comparison
 
 PORTS: Final = (7420, 7421, 7422)  # clients, administration, other nodes
-STORE: Final = "store"  # a host
+STORE: Final = "store"  # the name of the object store's host
 AT_REST: Final = Phase.HERE.word  # the phase of a volume that does not move
-_LOOK_S: Final = 0.1
+_POLL_S: Final = 0.1
 
 
 class Placed(NamedTuple):
@@ -73,8 +74,11 @@ class Placed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Hosts:
-    """The names of the hosts of a lab. `consistency`: of each client's mount; "" for one that is not at the mirror.
-    `preferred`: the node that each client's mount prefers; "" for the default."""
+    """The hosts of a lab, by role.
+
+    `consistency` and `preferred` have one entry per client. The first is the consistency of a mount of the mirror, or "" for a
+    mount of the cluster itself. The second is the node that the mount prefers, or "" for the default.
+    """
 
     nodes: tuple[str, ...]
     clients: tuple[str, ...]
@@ -93,30 +97,33 @@ T = TypeVar("T")
 
 
 class ClusterError(HarnessError):
-    """It does not come to the state that it must come to."""
+    """The cluster did not reach the expected state."""
 
 
-def wait_for(condition: Callable[[], T], what: str, patience_s: float = PATIENCE_S) -> T:
-    """The condition's value once it holds. Raises ClusterError with `what` when it never does."""
-    until = time.monotonic() + patience_s
-    while not (found := condition()):
-        if time.monotonic() > until:
-            raise ClusterError(f"waited {patience_s:g} s for {what}")
-        time.sleep(_LOOK_S)
-    return found
+def wait_for(condition: Callable[[], T], description: str, timeout_s: float = TIMEOUT_S) -> T:
+    """Poll `condition` until it returns a true value, and return that. Raises ClusterError after `timeout_s`."""
+    deadline_s = time.monotonic() + timeout_s
+    while not (outcome := condition()):
+        if time.monotonic() > deadline_s:
+            raise ClusterError(f"waited {timeout_s:g} s for {description}")
+        time.sleep(_POLL_S)
+    return outcome
 
 
 class Cluster:
-    """`nodes` are those that belong to it, `programs` also the one that may join, by their names; `mounts` by the names of
-    their hosts. `disks`, `clocks`, `store` and `spare` are there when the equipment has them."""
+    """The processes of a cluster under test.
+
+    `nodes` has the members by name, and `programs` also the spare node that may join. `mounts` is keyed by host name. `disks`,
+    `clocks`, `store` and `spare` are set only if the equipment includes them.
+    """
 
     def __init__(self, home: Path, lab: Lab, hosts: Hosts, equipment: Equipment, module: Sequence[str] = KEELFS) -> None:
-        """`module`: what Python runs as `keelfs`, for nodes and mounts that are broken on purpose (defects.py)."""
+        """Prepare the cluster without starting it. `module` replaces `keelfs` to run it with an injected bug (defects.py)."""
         self.home = home
         self.lab = lab
         self.spare = hosts.spare
         self.raft_groups = range(FIRST, hosts.raft_groups + 1)
-        self.volumes = [one.name for one in hosts.volumes]
+        self.volumes = [volume.name for volume in hosts.volumes]
         self._placed = hosts.volumes
         self._subdir = hosts.subdir
         self._trash_days = hosts.trash_days
@@ -142,7 +149,7 @@ class Cluster:
 
     @functools.cached_property
     def admin(self) -> AdminClient:
-        """Calls to whoever leads; after `start`."""
+        """An admin client that calls the current leader. Use it only after `start`."""
         return AdminClient([node.admin for node in self._places.values()], timeout_s=20, tls=self.plan.client_tls)
 
     def _place(self, name: str) -> LocalNode:
@@ -158,22 +165,24 @@ class Cluster:
         return self.home / "mounts" / client
 
     def pids(self) -> set[int]:
-        """Of the nodes that run."""
+        """Return the process IDs of the running nodes."""
         return {node.pid for node in self.nodes.values() if node.runs}
 
     def _server(self, name: str) -> Program:
-        module, log, prefix = self._module, self.home / f"{name}.log", self.lab.prefix(name)
+        module = self._module
+        log = self.home / f"{name}.log"
+        prefix = self.lab.prefix(name)
         if len(self.raft_groups) > 1:
             module = ("-m", "jepsen.node", str(self.home), *module[1:])
         if name in self.clocks:
             module = ("-m", "jepsen.clock", str(self.home / f"{name}.clock"), *module[1:])
-        words = ["server", "--data", self.data(name), "--session-ttl", f"{self._session_ttl_s}s", "--delete-delay", "0s"]
+        arguments = ["server", "--data", self.data(name), "--session-ttl", f"{self._session_ttl_s}s", "--delete-delay", "0s"]
         if len(self.raft_groups) > 1:
-            return Node(words, log, prefix=prefix, module=module, namespace=self.lab.file(name))
-        return Program(words, log, prefix=prefix, module=module)
+            return Node(arguments, log, prefix=prefix, module=module, namespace=self.lab.file(name))
+        return Program(arguments, log, prefix=prefix, module=module)
 
     def _mount(self, client: str, consistency: str, node: str) -> Program:
-        """`consistency`: of a mount at the mirror; "" for one at the cluster itself."""
+        """Build a client's mount process. It mounts the mirror if `consistency` is set, and otherwise the cluster itself."""
         url = self.plan.url
         options: list[object] = ["--cache-dir", self.home / f"{client}.cache", "--cache-size", "256MiB"]
         if consistency:
@@ -196,24 +205,25 @@ class Cluster:
         )
 
     def start(self) -> None:
-        """Found the cluster with its volume and backups, and mount it. Raises HarnessError, ClientError."""
+        """Bootstrap the cluster with its volume and backups, and mount it. Raises HarnessError, ClientError."""
         make_certificates(self.plan.certs, self._places.values())
         for disk in self.disks.values():
             disk.make()
         found_cluster(self.plan, self.nodes, self.connect)
         add_groups(self.admin, len(self.raft_groups))
         settings = self._start_store() | {"trash_days": self._trash_days} | ({"block_bytes": BLOCK_BYTES} if self.group else {})
-        for one in self._placed:
-            create_volume(self.admin, one.name, settings, group=one.group if len(self.raft_groups) > 1 else 0)
-        backup_setup.save_key(key := new_key(), self.recovery_key)
+        for volume in self._placed:
+            create_volume(self.admin, volume.name, settings, group=volume.group if len(self.raft_groups) > 1 else 0)
+        key = new_key()
+        backup_setup.save_key(key, self.recovery_key)
         self.admin.set_backups(self.store_url, key)
         for outer, inner in itertools.pairwise(self._placed):
             self.admin.set_junction(outer.name, os.fsencode(os.path.relpath(inner.path, outer.path or ".")), inner.name)
         if self._subdir:
             self._grant_subdir()
-        for other in (self.mirror, self.group):
-            if other is not None:
-                other.start()
+        for service in (self.mirror, self.group):
+            if service is not None:
+                service.start()
         for client in self.mounts:
             self.mountpoint(client).mkdir(parents=True)
         start_all(self.mounts.values())
@@ -233,14 +243,17 @@ class Cluster:
             self.admin.add_grant(grants.encode(grants.Grant(client, grants.Role.MOUNT, VOLUME, path)))
 
     def _start_store(self) -> dict[str, object]:
-        """The volume's settings. On a server nothing is kept in the metadata, so that whatever is written meets its faults."""
+        """Start the object server, if there is one, and return the volume's settings.
+
+        With a server, inline data is disabled, so that every write is exposed to the store's faults.
+        """
         if self.store is None:
             return {"store": self.store_url}
         self.store.start()
         return {"store": self.store_url, "inline_bytes": 0}
 
     def connect(self, address: str) -> contextlib.AbstractContextManager[AdminClient]:
-        """One connection for all calls: each is a TLS handshake on a machine that has other work."""
+        """Return a cached admin client for an address. A TLS handshake for each call would load the busy machine further."""
         if address not in self._clients:
             self._clients[address] = AdminClient(address, timeout_s=5, tls=self.plan.client_tls)
         return contextlib.nullcontext(self._clients[address])
@@ -249,29 +262,32 @@ class Cluster:
         return shifted(self._places[name].admin, FIRST, group)
 
     def view(self, group: int = FIRST) -> ClusterView:
-        """What every node says of a Raft group. Raises ClientError when none answers."""
+        """Return every node's view of a Raft group. Raises ClientError if no node answers."""
         return cluster_view.look([self._admin_address(name, group) for name in self.nodes], self.connect)
 
     def leader(self, group: int = FIRST) -> str:
-        """Who leads; "" while nobody does, or nobody answers."""
+        """Return the leader's name, or "" if there is no leader or no node answers."""
         try:
             return self.view(group).leader
         except ClientError:
             return ""
 
     def await_leader(self, group: int = FIRST) -> str:
-        """By asking until somebody leads. Raises ClusterError."""
+        """Wait until the Raft group has a leader, and return its name. Raises ClusterError."""
         return wait_for(lambda: self.leader(group), f"a leader of Raft group {group}")
 
     def some_raft_group(self, rng: random.Random) -> int:
-        """Mostly one that has a volume."""
+        """Choose a random Raft group, preferring those that have a volume."""
         if len(self.raft_groups) == 1:
             return FIRST
-        volume, other, is_any = rng.choice(self.volumes), rng.choice(self.raft_groups), rng.random() < 0.3
-        return other if is_any else self._group_of(volume) or other
+        volume = rng.choice(self.volumes)
+        random_group = rng.choice(self.raft_groups)
+        if rng.random() < 0.3:
+            return random_group
+        return self._group_of(volume) or random_group
 
     def _group_of(self, volume: str, *, at_rest: bool = False) -> int:
-        """0 if its group does not answer, or, with `at_rest`, while it moves."""
+        """Return a volume's Raft group, or 0 if that does not answer. With `at_rest`, also 0 while the volume is moving."""
         if len(self.raft_groups) == 1:
             return FIRST
         with contextlib.suppress(ClientError):
@@ -280,97 +296,104 @@ class Cluster:
         return 0
 
     def await_rest(self, volume: str) -> int:
-        """The volume's Raft group, when no move of it is under way. Raises ClusterError."""
+        """Wait until the volume is not moving, and return its Raft group. Raises ClusterError."""
         return wait_for(lambda: self._group_of(volume, at_rest=True), f"the end of the move of {volume}")
 
     def proxied(self) -> dict[str, str]:
-        """The proxy of each mount that is at one, as the leader says; empty if no leader answers."""
+        """Return the proxy of each mount that uses one, according to the leader. Empty if no leader answers."""
         if (group := self._group_of(self.volumes[-1])) and (leader := self.leader(group)):
             with contextlib.suppress(ClientError), self.connect(self._admin_address(leader, group)) as admin:
-                at = [one for one in admin.status().sessions if one.proxy]
-                return {name: one.proxy for one in at for name in self.mounts if f"{self.mountpoint(name)} " in one.client}
+                sessions = [session for session in admin.status().sessions if session.proxy]
+                return {
+                    name: session.proxy
+                    for session in sessions
+                    for name in self.mounts
+                    if f"{self.mountpoint(name)} " in session.client
+                }
         return {}
 
     def start_nodes(self, names: Iterable[str]) -> None:
-        """All at once, as after a power cut."""
+        """Start these nodes at the same time, as after a power failure."""
         start_all([self.nodes[name] for name in names])
 
     def kill_mount(self, client: str) -> None:
-        """The client crashes. What waits for the kernel is let go by the forced unmount, and only then can the process end."""
-        self.mounts[client].tell(signal.SIGKILL)
+        """Kill a client's mount process. It can exit only after a forced unmount has released its threads in the kernel."""
+        self.mounts[client].send_signal(signal.SIGKILL)
         self._unmount(client, "-f")
         self.mounts[client].wait()
 
     def remount(self, client: str) -> None:
-        """After `kill_mount`, at the same place."""
+        """Mount again on the same mountpoint after `kill_mount`."""
         self._unmount(client, "-l")
         self.mounts[client].start()
 
-    def _unmount(self, client: str, how: str) -> None:
-        subprocess.run(["umount", how, str(self.mountpoint(client))], check=False, capture_output=True)
+    def _unmount(self, client: str, flags: str) -> None:
+        subprocess.run(["umount", flags, str(self.mountpoint(client))], check=False, capture_output=True)
 
     def await_health(self) -> None:
-        """Raises ClusterError."""
+        """Wait until all Raft groups are healthy. Raises ClusterError with the remaining problems."""
 
         def problems() -> list[str]:
             try:
                 verdicts = {group: judge(self.view(group)) for group in self.raft_groups}
             except ClientError as error:
                 return [str(error)]
-            return [f"Raft group {group}: {one}" for group, verdict in verdicts.items() for one in verdict.problems]
+            return [f"Raft group {group}: {problem}" for group, verdict in verdicts.items() for problem in verdict.problems]
 
         try:
-            wait_for(lambda: not problems(), "a healthy cluster", PATIENCE_S)
+            wait_for(lambda: not problems(), "a healthy cluster", TIMEOUT_S)
         except ClusterError as error:
             raise ClusterError(f"{error}: {'; '.join(problems())}") from error
 
     def compare(self, group: int = FIRST) -> Comparison:
-        """The states of all nodes. Raises ClientError."""
-        return state_comparison.compare(self.admin.of_group(group), PATIENCE_S, self.connect)
+        """Compare the states of all nodes of a Raft group. Raises ClientError."""
+        return state_comparison.compare(self.admin.of_group(group), TIMEOUT_S, self.connect)
 
     def different(self) -> set[str]:
-        """The nodes that have another state than most, or do not say."""
+        """Return the nodes whose state differs from the majority's, or that report none."""
         return {node.name for node in self.compare().nodes if node.differs or not node.state}
 
     def require_same_state(self) -> None:
-        """All nodes work and have the same state, and every move has ended. Raises ClusterError."""
+        """Wait until all nodes are healthy and no volume is moving, and check that the states are equal. Raises
+        ClusterError.
+        """
         self.await_health()
         for volume in self.volumes:
             self.await_rest(volume)
         for group in self.raft_groups:
-            compared = self.compare(group)
-            if not (compared.complete and compared.equal):
-                raise ClusterError(f"the nodes have different states in Raft group {group}: {compared}")
+            comparison = self.compare(group)
+            if not (comparison.complete and comparison.equal):
+                raise ClusterError(f"the nodes have different states in Raft group {group}: {comparison}")
 
     def require_clean_fsck(self) -> None:
-        """Of all Raft groups and volumes. Raises ClusterError."""
+        """Run `keelfs fsck` on all Raft groups and volumes. Raises ClusterError if it fails."""
         command = [sys.executable, *KEELFS, "fsck", self.plan.url.rpartition("/")[0], "--jobs", "1"]
         command += ["--metadata-only"] if self.group is not None and self.group.key_file else []
         env = {**os.environ, **self.plan.client_env}
-        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise ClusterError(f"fsck ended with exit code {done.returncode}: {(done.stdout + done.stderr)[-2000:]}")
+        fsck = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+        if fsck.returncode:
+            raise ClusterError(f"fsck ended with exit code {fsck.returncode}: {(fsck.stdout + fsck.stderr)[-2000:]}")
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
-        """Nothing of it runs any more; mounts first, for they say goodbye to the nodes."""
+        """Stop all processes. The mounts stop first, because they need the nodes to close their sessions."""
         for disk in self.disks.values():
             disk.thaw()
-        # A mount that has nobody to say goodbye to would wait for a minute.
-        how = signal.SIGTERM if kind is None and all(node.runs for node in self.nodes.values()) else signal.SIGKILL
+        # A mount that cannot reach the cluster would try for a minute to close its session, so kill it instead.
+        stop_signal = signal.SIGTERM if kind is None and all(node.runs for node in self.nodes.values()) else signal.SIGKILL
         for client in self.mounts:
-            self._unmount(client, "-l" if how is signal.SIGTERM else "-fl")
+            self._unmount(client, "-l" if stop_signal is signal.SIGTERM else "-fl")
         for programs in (self.mounts, self.programs):
             for program in programs.values():
-                program.tell(signal.SIGCONT)
-                program.tell(how)
+                program.send_signal(signal.SIGCONT)
+                program.send_signal(stop_signal)
             for program in programs.values():
                 program.stop()
-        for other in (self.mirror, self.store, self.group):
-            if other is not None:
-                other.stop()
+        for service in (self.mirror, self.store, self.group):
+            if service is not None:
+                service.stop()
         for connection in self._clients.values():
             connection.close()
         if "admin" in vars(self):

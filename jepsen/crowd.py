@@ -1,4 +1,4 @@
-"""`keelfs`, with mounts that act as if the cluster had thousands: they keep standby connections, and idle leases rest."""
+"""Runs `keelfs` with mounts that act as in a crowd: they keep standby connections, and do not renew idle leases."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Nodes and mounts that are broken on purpose, each in one way: `python -m jepsen.defects NAME server ...` in the place of
-`keelfs server ...`.
+"""Runs nodes and mounts with a deliberately injected bug, to prove that the checkers can find bugs.
 
-A judge that has never found anything proves nothing. Each defect is a mistake that somebody could make, with the workload and
-the nemesis that must find it. Nothing of this is in the product: the harness starts this file in the place of `keelfs`.
+The harness runs `python -m jepsen.defects NAME server ...` instead of `keelfs server ...`, so the product contains none of this
+code. Each defect is a plausible mistake, and names the workload and the nemesis that must detect it. `python -m jepsen list`
+shows the docstring of each patch as the defect's description.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from typing import Any, Final
 
 SERVER: Final = "server"
 MOUNT: Final = "mount"
-_LATER_S: Final = 0.2
-_SOME: Final = 50  # of so many operations one is mistreated
+_DELAY_S: Final = 0.2
+_FAULTY_EVERY: Final = 50  # one in this many operations is mishandled
 
 
-def patch(owner: Any, **parts: Any) -> None:
-    for name, part in parts.items():
+def patch(owner: Any, **replacements: Any) -> None:
+    for name, replacement in replacements.items():
         getattr(owner, name)  # after a rename, the patch must fail rather than leave the code intact
-        setattr(owner, name, part)
+        setattr(owner, name, replacement)
 
 
 def never_syncs() -> None:
-    """The log says that everything is durable, and keeps it in memory: what a power loss does to a node that forgot fsync."""
+    """The log reports entries as durable but keeps them in memory, so a kill acts like a power loss without fsync."""
     from keelfs.raft.log.raft_log import RaftLog
 
     patch(RaftLog, durable_index=property(lambda log: log.last_index), dirty=property(lambda log: False))
 
 
 def writes_to_memory() -> None:
-    """The log is written without waiting for the disk, which only a power loss shows."""
+    """The log is written without syncing. Only a power loss reveals this."""
     from keelfs.raft.log.disk import RealDisk
 
     def write(disk: Any, fd: int, data: bytes, offset: int) -> None:
@@ -49,7 +49,7 @@ def writes_to_memory() -> None:
 
 
 def reads_alone() -> None:
-    """A leader answers reads without asking whether it still leads, and never steps down by itself."""
+    """A leader serves reads without confirming its leadership, and does not step down when it loses its quorum."""
     from keelfs.raft.consensus.node import RaftNode
 
     patch(
@@ -60,7 +60,7 @@ def reads_alone() -> None:
 
 
 def commits_alone() -> None:
-    """A leader takes for committed what it has on its own disk, and never steps down by itself."""
+    """A leader commits entries that are only on its own disk, and does not step down when it loses its quorum."""
     from keelfs.raft.consensus.node import RaftNode
 
     def advance(node: Any) -> None:
@@ -70,7 +70,7 @@ def commits_alone() -> None:
 
 
 def forgets_answers() -> None:
-    """What is sent again is done again."""
+    """Requests are not deduplicated, so a retried change is applied again."""
     from keelfs.core import keys, machine
 
     original = machine._apply_item
@@ -92,14 +92,14 @@ def forgets_request_ids() -> None:
 
 
 def locks_for_all() -> None:
-    """No lock is in the way of another one."""
+    """File locks never conflict."""
     from keelfs.core.lock.locks import Lock
 
-    patch(Lock, blocks=lambda lock, wanted: False)
+    patch(Lock, blocks=lambda lock, other: False)
 
 
 def reaps_too_early() -> None:
-    """A new leader removes files without a name before clients have said what they hold open."""
+    """A new leader frees orphans before the clients have reported their open files."""
     from keelfs.metaserver.background.orphans import Orphans
 
     original = Orphans.load
@@ -112,7 +112,7 @@ def reaps_too_early() -> None:
 
 
 def trusts_the_clock() -> None:
-    """Things expire by the leader's clock, and the cluster's time never runs back."""
+    """Expiry uses the leader's wall clock instead of steady time, and the cluster's time never goes backward."""
     from keelfs.metaserver.node_time import NodeTime
 
     def now_ns(node: Any) -> int:
@@ -122,14 +122,14 @@ def trusts_the_clock() -> None:
 
 
 def no_quotas() -> None:
-    """Accounts are kept and never looked at."""
+    """Usage is tracked, but quotas are not enforced."""
     from keelfs.core.space.accounting import UsageAccounting
 
     patch(UsageAccounting, _require=lambda *_: None)
 
 
 def numbers_again() -> None:
-    """The number of the youngest file is given once more when that file is gone."""
+    """The newest file's inode number is reused after that file is deleted."""
     from keelfs.core import keys, numbers
 
     original = numbers.counter
@@ -141,8 +141,8 @@ def numbers_again() -> None:
     patch(numbers, counter=counter)
 
 
-class _Forgetful:
-    """A transaction that reads, and writes nothing."""
+class _DiscardingTxn:
+    """A transaction that serves reads and discards writes."""
 
     def __init__(self, txn: Any) -> None:
         self.get, self.scan = txn.get, txn.scan
@@ -152,45 +152,45 @@ class _Forgetful:
 
 
 def drops_writes() -> None:
-    """One attribute of fifty is acknowledged and not stored."""
+    """One in fifty writes of extended attributes is acknowledged but not stored."""
     from keelfs.core import entry, machine
 
     original = machine.OPS[entry.SetXattr]
 
     def apply(txn: Any, ctx: Any, op: Any) -> Any:
-        return original.apply(txn if ctx.version % _SOME else _Forgetful(txn), ctx, op)
+        return original.apply(txn if ctx.version % _FAULTY_EVERY else _DiscardingTxn(txn), ctx, op)
 
     machine.OPS[entry.SetXattr] = original._replace(apply=apply)
 
 
 def skips_changes() -> None:
-    """One entry of fifty is not told to those who follow the changelog."""
+    """The changelog omits one in fifty entries."""
     from keelfs.metaserver.admin.change_descriptions import Describer
 
     original = Describer.changes
 
     async def changes(describer: Any, record: Any) -> AsyncIterator[Any]:
         async for change in original(describer, record):
-            if change.index % _SOME:
+            if change.index % _FAULTY_EVERY:
                 yield change
 
     patch(Describer, changes=changes)
 
 
 def answers_behind() -> None:
-    """A mirror answers a mount that wants `strong` reads without asking how far its source is."""
+    """A mirror serves `strong` reads without first catching up with its source."""
     from keelfs.metaserver.mirror.forwarded_session import ForwardedSession
 
     original = ForwardedSession.__init__
 
-    def init(relay: Any, *words: Any, strong: bool, **options: Any) -> None:
-        original(relay, *words, strong=False, **options)
+    def init(relay: Any, *arguments: Any, strong: bool, **options: Any) -> None:
+        original(relay, *arguments, strong=False, **options)
 
     patch(ForwardedSession, __init__=init)
 
 
 def answers_from_old_state() -> None:
-    """A proxy acts on the leader's frames at once, and answers from a state that has not reached the leader's."""
+    """A proxy handles the leader's frames before its own state has caught up, and so serves stale reads."""
     from keelfs.metaserver.proxy.uplink import Uplink
 
     original = Uplink.frame
@@ -234,15 +234,15 @@ def leaves_changes_behind() -> None:
 
     original = Departure._send_rest
 
-    def send_rest(departure: Any, *words: Any) -> Any:
+    def send_rest(departure: Any, *arguments: Any) -> Any:
         departure._take_changed()
-        return original(departure, *words)
+        return original(departure, *arguments)
 
     patch(Departure, _send_rest=send_rest)
 
 
 def reaps_on_arrival() -> None:
-    """The target of a move removes files without a name before the mounts have said what they hold open."""
+    """The target of a move frees orphans before the mounts have reported their open files."""
     from keelfs.metaserver.leader.background_work import BackgroundWork
 
     original = BackgroundWork.begin_grace
@@ -255,42 +255,42 @@ def reaps_on_arrival() -> None:
 
 
 def hears_nothing() -> None:
-    """A mount does not listen when it is told that others have changed something."""
+    """A mount ignores invalidations."""
     from keelfs.client.files.metadata_cache import MetadataCache
 
     original = MetadataCache.notified
 
-    def notified(knowledge: Any, notification: Any) -> None:
+    def notified(cache: Any, notification: Any) -> None:
         if not str(notification.WhichOneof("what")).startswith("inval"):
-            original(knowledge, notification)
+            original(cache, notification)
 
     patch(MetadataCache, notified=notified)
 
 
 def closes_too_early() -> None:
-    """A mount answers fsync, close and rename before the data is stored; that is done a moment later."""
+    """A mount returns from fsync, close and rename before the data is stored."""
     from keelfs.client.files.file_table import FileTable
     from keelfs.client.files.namespace import Namespace
 
     original = FileTable._store_remaining
 
-    async def later(io: Any, file: Any) -> None:
-        await asyncio.sleep(_LATER_S)
+    async def store_late(io: Any, file: Any) -> None:
+        await asyncio.sleep(_DELAY_S)
         await original(io, file)
 
-    patch(FileTable, flush=lambda *_: None, fsync=lambda *_: None, _store_remaining=later)
+    patch(FileTable, flush=lambda *_: None, fsync=lambda *_: None, _store_remaining=store_late)
     patch(Namespace, _store_named=lambda *_: asyncio.sleep(0))
 
 
 def acknowledges_too_early() -> None:
-    """A mount acknowledges the changes of others before its kernel has dropped the old state."""
+    """A mount acknowledges invalidations before its kernel has dropped the stale state."""
     from keelfs.client.session.acknowledger import Acknowledger
     from keelfs.fuseclient.kernel.notify import KernelNotifier
 
     write = KernelNotifier._write
 
     def write_late(*arguments: Any) -> bool:
-        """Harmless by itself. Without it, the kernel nearly always wins the race against the other mount."""
+        """Delay the kernel's invalidation, which otherwise nearly always wins the race. The delay alone is harmless."""
         time.sleep(0.02)
         return write(*arguments)
 
@@ -303,22 +303,22 @@ def acknowledges_too_early() -> None:
 
 
 def returns_too_early() -> None:
-    """A mount returns a leased directory, and answers fsync, and only sends its changes a moment later."""
+    """A mount returns a lease, and completes fsync, before it has written back its changes."""
     from keelfs.client.lease.journal import Journal
     from keelfs.client.session.sender import RequestSender
 
     original = RequestSender.write_back
 
-    async def later(sender: Any, request: Any) -> Any:
-        await asyncio.sleep(_LATER_S)
+    async def write_back_late(sender: Any, request: Any) -> Any:
+        await asyncio.sleep(_DELAY_S)
         return await original(sender, request)
 
     patch(Journal, when_answered=lambda journal, last, then: then())
-    patch(RequestSender, write_back=lambda sender, request: asyncio.ensure_future(later(sender, request)))
+    patch(RequestSender, write_back=lambda sender, request: asyncio.ensure_future(write_back_late(sender, request)))
 
 
 def ignores_recalls() -> None:
-    """A mount answers a recall, and goes on using the directory as its own."""
+    """A mount acknowledges a recall, but keeps using its exclusive lease."""
     from keelfs.client.lease.held_directories import HeldDirectories
 
     patch(HeldDirectories, recall=HeldDirectories._give_back)
@@ -330,11 +330,11 @@ def sends_backwards() -> None:
 
     original = Journal.add
 
-    def add(journal: Any, made: Any, kind: str, *rest: Any) -> None:
-        """A new directory overtakes the changes that wait for a pack. It names none of them, so the service cannot tell."""
-        original(journal, made, "link" if kind == "mkdir" else kind, *rest)  # no batch takes a link
+    def add(journal: Any, change: Any, kind: str, *rest: Any) -> None:
+        """Send a mkdir ahead of the changes that wait for a pack. It depends on none of them, so the service accepts it."""
+        original(journal, change, "link" if kind == "mkdir" else kind, *rest)  # links are never batched
         if kind == "mkdir" and journal._queue and not journal.has_failed:
-            journal._ship(made.request, [journal._queue.pop()])
+            journal._ship(change.request, [journal._queue.pop()])
 
     patch(Journal, add=add)
 
@@ -347,15 +347,15 @@ def creates_ahead() -> None:
 
 
 def trusts_strangers() -> None:
-    """A member of a cache group does not check the proof of the other side, nor the digests that would reveal its blocks."""
+    """A member of a cache group neither authenticates its peers nor verifies their blocks against the digests."""
     from keelfs.client.group import handshake
 
-    patch(handshake, hmac=SimpleNamespace(digest=hmac.digest, compare_digest=lambda one, other: True))
+    patch(handshake, hmac=SimpleNamespace(digest=hmac.digest, compare_digest=lambda first, second: True))
     trusts_members()
 
 
 def trusts_members() -> None:
-    """A mount verifies the blocks of its cache group only against themselves, and not against their digests."""
+    """A mount verifies blocks from its cache group only by their own checksums, not by the digests in the metadata."""
     from keelfs.client.group.cache_group import CacheGroup
     from keelfs.objects import block
 
@@ -374,14 +374,14 @@ def waits_for_members() -> None:
 
     original = Peers.__init__
 
-    def patient(peers: Any, membership: Any, settings: Any, threads: Any) -> None:
+    def init(peers: Any, membership: Any, settings: Any, threads: Any) -> None:
         original(peers, membership, replace(settings, silence_s=60.0, deadline_s=60.0), threads)
 
-    patch(Peers, __init__=patient)
+    patch(Peers, __init__=init)
 
 
 def ignores_claims() -> None:
-    """Others may change a directory as soon as its lease is revoked."""
+    """Other mounts may change a directory as soon as its lease is revoked, despite the leaseholder's claim."""
     from keelfs.metaserver.lease.claims import Claims
 
     patch(Claims, blocker=lambda *_: 0)
@@ -396,18 +396,22 @@ def archives_late() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Defect:
-    """`where`: in which processes. `workload`, `nemesis` and `mounts_at`: the run that must find it."""
+    """An injected bug.
+
+    `where` is SERVER or MOUNT: the processes to patch. `workload`, `nemesis` and `mounts_at` describe the run that must detect
+    the bug.
+    """
 
     name: str
     where: str
     workload: str
     nemesis: str
     patch: Callable[[], None]
-    mounts_at: str = "leader"  # through proxies, answers come later, which can hide a defect of something else
+    mounts_at: str = "leader"  # proxies delay replies, which can mask unrelated defects
 
     @property
     def what(self) -> str:
-        """The first paragraph of what the patch says of itself."""
+        """The defect's description: the docstring of its patch, on one line."""
         return " ".join((self.patch.__doc__ or "").split())
 
 
@@ -449,14 +453,14 @@ DEFECTS: Final = {defect.name: defect for defect in _ALL}
 
 
 def main() -> None:
-    """`keelfs` with its own arguments, after the patch."""
+    """Apply the named defect, and run `keelfs` with the remaining arguments."""
     from keelfs.cli.main import main as keelfs
 
-    name, *words = sys.argv[1:]
+    name, *arguments = sys.argv[1:]
     defect = DEFECTS[name]
-    if words and words[0] == defect.where:
+    if arguments and arguments[0] == defect.where:
         defect.patch()
-    sys.argv = ["keelfs", *words]
+    sys.argv = ["keelfs", *arguments]
     keelfs()
 
 

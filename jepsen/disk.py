@@ -1,14 +1,14 @@
-"""A node's disk: an ext4 file system of its own, in a file, on a loop device. It can be full, stand still, fail, and lose
-power.
+"""A node's disk: its own ext4 file system on a loop device, which can fill up, stall, fail, or lose power.
 
-What happens is the kernel's own doing, as with a real disk:
-- **Power loss** is ext4's shutdown without a flush, which the tests of Linux's file systems use: what was not synced is gone,
-  and the journal is replayed at the next mount. (What was handed to the device counts as stored: a device that lies about its
-  cache is not played.) Two witnesses prove it each time: one that was synced, and one that was not.
-- **A failure** is an error that ext4 is made to see; it goes read-only, as `errors=remount-ro` says.
-- **Standing still** is a file system that is frozen: whoever writes waits.
+The kernel itself produces each fault, as it would with a real disk:
 
-A process that waits for a frozen disk cannot be killed, so whoever cleans up calls `thaw` first.
+- **Power loss** shuts ext4 down without a flush, as Linux's file system tests do. Unsynced data is lost, and the journal is
+  replayed at the next mount. Writes that reached the device survive: a device that lies about its cache is not simulated. Two
+  witness files, one synced and one not, verify each power loss.
+- **A failure** injects an ext4 error, after which `errors=remount-ro` makes the file system read-only.
+- **A stall** freezes the file system, which blocks all writers.
+
+A process that is blocked on a frozen disk cannot be killed, so cleanup code must call `thaw` first.
 """
 
 from __future__ import annotations
@@ -26,41 +26,41 @@ from typing import Final
 
 from jepsen.errors import HarnessError
 
-_SIZE: Final = 2 << 30  # of the file, which has holes: nothing is written but what a node writes
+_SIZE: Final = 2 << 30  # of the image file, which is sparse
 _FREEZE, _THAW = 0xC0045877, 0xC0045878  # linux/fs.h
 _SHUTDOWN: Final = 0x8004587D  # fs/ext4/ext4.h
 _NO_FLUSH: Final = struct.pack("I", 2)
 _BALLAST: Final = "ballast"
 _KEPT, _LOST = "kept", "lost"
-_TRIES: Final = 50  # to unmount: a process that was just started may have inherited a file for a moment
+_UNMOUNT_ATTEMPTS: Final = 50  # a process that has just started may briefly hold an inherited file open
 _PAUSE_S: Final = 0.1
 
 
 class DiskError(HarnessError):
-    """A disk cannot be made or broken; with what the command said."""
+    """A command that manages a disk failed. The message includes its error output."""
 
 
 def why_not() -> str:
-    """Why there can be no disks here; "" when there can."""
+    """Return the reason why this machine cannot create disks, or "" if it can."""
     if shutil.which("mkfs.ext4") is None:
         return "needs mkfs.ext4 (e2fsprogs)"
     return "" if os.path.exists("/dev/loop-control") else "needs loop devices (/dev/loop-control)"
 
 
-def _run(*words: object, fine: tuple[int, ...] = (0,)) -> None:
-    done = subprocess.run([str(word) for word in words], capture_output=True, text=True, check=False)
-    if done.returncode not in fine:
-        raise DiskError(f"{' '.join(map(str, words))}: {done.stderr.strip()}")
+def _run(*command: object, ok_codes: tuple[int, ...] = (0,)) -> None:
+    process = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False)
+    if process.returncode not in ok_codes:
+        raise DiskError(f"{' '.join(map(str, command))}: {process.stderr.strip()}")
 
 
-def thaw(place: Path) -> None:
-    """If it is frozen."""
+def thaw(mountpoint: Path) -> None:
+    """Unfreeze the file system at `mountpoint`, if it is frozen."""
     with contextlib.suppress(OSError):
-        _tell(place, _THAW)
+        _ioctl(mountpoint, _THAW)
 
 
-def _tell(place: Path, request: int, argument: bytes | int = 0) -> None:
-    fd = os.open(place, os.O_RDONLY | os.O_DIRECTORY)
+def _ioctl(mountpoint: Path, request: int, argument: bytes | int = 0) -> None:
+    fd = os.open(mountpoint, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.ioctl(fd, request, argument)
     finally:
@@ -68,14 +68,14 @@ def _tell(place: Path, request: int, argument: bytes | int = 0) -> None:
 
 
 class Disk:
-    """Mounted at `place` after `make`."""
+    """A disk image, which `make` creates and mounts at `place`."""
 
     def __init__(self, place: Path) -> None:
         self.place = place
         self._image = place.with_suffix(".disk")
 
     def make(self) -> None:
-        """An empty one. Raises DiskError."""
+        """Create and mount an empty file system. Raises DiskError."""
         self.place.mkdir(parents=True)
         with open(self._image, "xb") as file:
             file.truncate(_SIZE)
@@ -88,29 +88,30 @@ class Disk:
         _run("mount", "-o", "loop,errors=remount-ro", self._image, self.place)
 
     def remount(self) -> None:
-        """As a machine does when it starts: a check, then the journal. No process may use it. Raises DiskError."""
-        for attempt in range(_TRIES):
+        """Unmount, check and mount the file system, as a reboot does. No process may be using it. Raises DiskError."""
+        for attempt in range(_UNMOUNT_ATTEMPTS):
             try:
                 _run("umount", self.place)
                 break
             except DiskError:
-                if attempt == _TRIES - 1:
+                if attempt == _UNMOUNT_ATTEMPTS - 1:
                     raise
                 time.sleep(_PAUSE_S)
-        # A copy of the mount in another namespace would keep the old file system alive. Removing the mountpoint ends it.
+        # A copy of the mount in another namespace would keep the old file system alive. Removing the mountpoint detaches all
+        # such copies.
         self.place.rmdir()
         self.place.mkdir()
-        _run("e2fsck", "-p", self._image, fine=(0, 1))
+        _run("e2fsck", "-p", self._image, ok_codes=(0, 1))
         self._mount()
 
-    # what can happen to it
+    # faults
 
     def fill(self, leave: int) -> None:
-        """So many bytes stay free."""
+        """Fill the disk with a ballast file until only `leave` bytes are free."""
         stat = os.statvfs(self.place)
         fd = os.open(self.place / _BALLAST, os.O_WRONLY | os.O_CREAT)
         try:
-            with contextlib.suppress(OSError):  # what is taken meanwhile is taken
+            with contextlib.suppress(OSError):  # another process may have used the space meanwhile
                 os.posix_fallocate(fd, 0, max(1, stat.f_bavail * stat.f_frsize - leave))
         finally:
             os.close(fd)
@@ -125,31 +126,31 @@ class Disk:
         return (self.place / _BALLAST).exists()
 
     def empty(self) -> None:
-        """The opposite of `fill`."""
+        """Free the space that `fill` has used."""
         (self.place / _BALLAST).unlink(missing_ok=True)
 
     def freeze(self) -> None:
-        _tell(self.place, _FREEZE)
+        _ioctl(self.place, _FREEZE)
 
     def thaw(self) -> None:
         thaw(self.place)
 
     def write_s(self) -> float:
-        """How long it takes to make a file and to remove it."""
+        """Create and remove a file, and return the elapsed seconds."""
         began = time.monotonic()
         (self.place / _KEPT).touch()
         (self.place / _KEPT).unlink()
         return time.monotonic() - began
 
     def fail(self) -> None:
-        """Nothing can be written until `remount`."""
+        """Inject a file system error, which makes the disk read-only until `remount`."""
         device = os.stat(self.place).st_dev
         name = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve().name
         Path(f"/sys/fs/ext4/{name}/trigger_fs_error").write_text("1")
 
     @property
     def read_only(self) -> bool:
-        """By trying."""
+        """Whether a test write fails with EROFS or EIO."""
         try:
             self.write_s()
         except OSError as error:
@@ -157,9 +158,9 @@ class Disk:
         return False
 
     def prepare_witnesses(self) -> None:
-        """Just before a power loss: something that has to survive it, and something that must not."""
+        """Write a synced file that must survive the coming power loss, and unsynced data that must not."""
         for name in (_KEPT, _LOST):
-            # Of the last time: a disk that failed soon after has it again.
+            # An earlier witness can reappear if the disk failed soon after its removal.
             (self.place / name).unlink(missing_ok=True)
             with open(self.place / name, "xb", buffering=0) as file:
                 file.write(name.encode())
@@ -172,16 +173,17 @@ class Disk:
             os.close(fd)
 
     def lose_power(self) -> bool:
-        """After `prepare_witnesses`, and with no process on it: whether what was not synced, and only that, is gone.
+        """Simulate a power loss, and return whether the synced witness survived and the unsynced one did not.
 
-        Raises DiskError."""
-        _tell(self.place, _SHUTDOWN, _NO_FLUSH)
+        Call `prepare_witnesses` first. No process may be using the disk. Raises DiskError.
+        """
+        _ioctl(self.place, _SHUTDOWN, _NO_FLUSH)
         self.remount()
-        found = {name: self._take(name) for name in (_KEPT, _LOST)}
-        return found == {_KEPT: _KEPT.encode(), _LOST: b""}
+        contents = {name: self._read_and_remove(name) for name in (_KEPT, _LOST)}
+        return contents == {_KEPT: _KEPT.encode(), _LOST: b""}
 
-    def _take(self, name: str) -> bytes:
-        """What is in the file, which is gone then. A file whose bytes were lost has its name, and nothing in it."""
+    def _read_and_remove(self, name: str) -> bytes:
+        """Remove a witness file and return its contents, which are empty if the file or its data was lost."""
         try:
             data = (self.place / name).read_bytes()
         except FileNotFoundError:

@@ -10,15 +10,19 @@ from jepsen import disk
 
 @dataclass(frozen=True, slots=True)
 class Equipment:
-    """What a nemesis needs besides nodes, mounts and their network. Only that is made: it takes time.
+    """What a nemesis needs besides nodes, mounts and their network. Setup is slow, so a run gets only what it needs.
 
-    `disks` and `clocks`: one for each node. `store`: files are in a bucket on a server. `spare`: room for one more node.
-    `mirror`: a mirror of the cluster, which the workload has to bring. `group`: the same for a cache group. `key`: the
-    volume of that group is encrypted. `raft_groups`: more than one. `moves`: volumes change their Raft group.
-
-    `session_ttl_s`: longer than any fault lasts with what mends it, also on a busy machine, so that nothing is lost but by a
-    defect. What a dead mount had locked is free only then. `expiry`: the faults are meant to outlast it.
-    `restores`: the cluster is restored from its backups, and so loses acknowledged changes.
+    - `disks`, `clocks`: each node has its own disk, or its own fake clock.
+    - `store`: file data is stored on an S3 server.
+    - `spare`: there is a host for one more node.
+    - `mirror`, `group`: the workload must provide a mirror, or a cache group.
+    - `key`: the cache group's volume is encrypted.
+    - `raft_groups`: the cluster has several Raft groups.
+    - `moves`: volumes move between Raft groups.
+    - `session_ttl_s`: must exceed any fault plus its recovery, even on a busy machine, so that only a bug can lose data. A dead
+      mount's locks are released only after this time.
+    - `expiry`: the faults deliberately outlast `session_ttl_s`.
+    - `restores`: the cluster is restored from its backups, and so loses acknowledged changes.
     """
 
     disks: bool = False
@@ -35,7 +39,7 @@ class Equipment:
     restores: bool = False
 
     def why_not(self) -> str:
-        """Why this machine cannot have it; "" when it can."""
+        """Return the reason why this machine cannot provide the equipment, or "" if it can."""
         if self.store and find_spec("moto") is None:
             return "needs moto (make setup-dev installs it)"
         return disk.why_not() if self.disks else ""

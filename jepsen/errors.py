@@ -1,4 +1,4 @@
-"""Why the harness stops."""
+"""The base class of the harness's exceptions."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""A member of a cache group that answers every read with zeros, in objects whose checksums and identity are right:
-`python -m jepsen.forger KIND cache ...` in the place of `keelfs client cache ...`.
+"""A malicious member of a cache group. It answers every read with zeros, in objects with valid checksums and identity.
 
-impostor   has a member's address, but not its private key
-liar       is a real member. Its objects are plain or encrypted with its own key, and come with their right hashes
-trickler   is a real member, which sends ten bytes a second
+Run `python -m jepsen.forger KIND cache ...` instead of `keelfs client cache ...`. The kinds are:
+
+- impostor: has a member's address, but not its private key.
+- liar: a real member. Its objects are plain or encrypted with its own key, and come with matching hashes.
+- trickler: a real member that sends ten bytes a second.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ IMPOSTOR: Final = "impostor"
 LIAR: Final = "liar"
 TRICKLER: Final = "trickler"
 _KEY_BYTES: Final = 32
-_KEYED: Final = 0.1  # of a liar's answers
+_ENCRYPTED_FRACTION: Final = 0.1  # of a liar's answers
 
 
 def forge(kind: str) -> None:
@@ -40,7 +41,7 @@ def forge(kind: str) -> None:
             await protocol.send_part(channel, request.answer_bytes_max, b"\0")
             await asyncio.sleep(0.1)
         block_id = self._holdings._objects.block(self._holdings._objects.key(*request.ref))
-        key = bytes(_KEY_BYTES) if kind == LIAR and random.random() < _KEYED else None
+        key = bytes(_KEY_BYTES) if kind == LIAR and random.random() < _ENCRYPTED_FRACTION else None
         data = block.encode(bytes(block_id.size), block_id, data_key=key)
         forged = b"".join([data, block.prove(data, block_id).hashes])
         await protocol.send_data(channel, protocol.parts_for(request, protocol.getter(forged)))

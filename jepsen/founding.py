@@ -1,4 +1,4 @@
-"""Makes a cluster of nodes that a harness or a test runs itself, as `keelfs up` does with its own children."""
+"""Bootstraps a cluster whose nodes a harness or a test runs itself, with the same steps as `keelfs up`."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from keelfs.admin_client import AdminClient
 from keelfs.client.volume_url import parse_address
 from keelfs.tls.certificates import make_ca, make_client, make_node
 
-PATIENCE_S: Final = 120.0  # on a machine that has other work
-_LOOK_S: Final = 0.05
+TIMEOUT_S: Final = 120.0  # generous, because the machine may be busy
+_POLL_S: Final = 0.05
 
 
 def make_certificates(certs: Path, nodes: Iterable[LocalNode]) -> None:
-    """Of an authority, of each node, and of a client."""
+    """Create a CA, a certificate for each node, and a client certificate named "admin"."""
     make_ca(certs)
     for node in nodes:
         make_node(certs, node.name, [parse_address(node.listen).host, "127.0.0.1"])
@@ -34,20 +34,25 @@ def found_cluster(
     connect: Callable[[str], AbstractContextManager[AdminClient]],
     learners: int = 0,
 ) -> None:
-    """On the first node; the others join it. All run on return, and all but the last `learners` vote. Raises ProgramError,
-    ClientError."""
+    """Bootstrap a cluster on the first node, and join the others to it.
+
+    On return, all nodes are running, and all but the last `learners` are voters. Raises ProgramError, ClientError.
+    """
     found(plan.data(plan.nodes[0]), plan.settings(plan.nodes[0]))
     start_and_join(plan, programs, connect, learners)
 
 
 def add_groups(client: AdminClient, count: int) -> None:
-    """Give a running cluster so many Raft groups, complete on return. The plan must have room for their ports
-    (`local_plan.make_cluster`). A killed node leaves their servers running (`local_plan.group_servers`). Raises ClientError."""
-    until = time.monotonic() + PATIENCE_S
-    while not all(one.reachable for one in groups.led(client).members) and time.monotonic() < until:
-        time.sleep(_LOOK_S)  # the leader must know the release of each learner
+    """Grow a running cluster to `count` Raft groups, and wait until all nodes have joined them.
+
+    The plan must reserve their ports (`local_plan.make_cluster`). Killing a node leaves the servers of these groups running
+    (`local_plan.group_servers`). Raises ClientError.
+    """
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while not all(member.reachable for member in groups.leader_view(client).members) and time.monotonic() < deadline_s:
+        time.sleep(_POLL_S)  # the leader must know the release of each learner
     groups.add_up_to(client, count)
-    groups.await_nodes(client, PATIENCE_S, lambda text: None)
+    groups.await_nodes(client, TIMEOUT_S, lambda text: None)
 
 
 def start_and_join(
@@ -56,17 +61,17 @@ def start_and_join(
     connect: Callable[[str], AbstractContextManager[AdminClient]],
     learners: int = 0,
 ) -> None:
-    """The same, when the first node has its data already."""
+    """Start the first node, whose data directory must be initialized, and join the others as `found_cluster` does."""
     first, *rest = plan.nodes
     programs[first.name].start()
     with connect(first.admin) as leader:
-        until = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + TIMEOUT_S
         while not leader.members().leader:
-            if time.monotonic() > until:
-                raise ProgramError(f"{first.name} does not lead after {PATIENCE_S:g} s; see {programs[first.name].log}")
-            time.sleep(_LOOK_S)
+            if time.monotonic() > deadline_s:
+                raise ProgramError(f"{first.name} is not the leader after {TIMEOUT_S:g} s; see {programs[first.name].log}")
+            time.sleep(_POLL_S)
         for node in rest:
             joining.add(leader, plan.data(node), plan.settings(node))
         start_all([programs[node.name] for node in rest])
         for node in rest[: len(rest) - learners]:
-            joining.promote(leader, node.name, PATIENCE_S)
+            joining.promote(leader, node.name, TIMEOUT_S)

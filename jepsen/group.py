@@ -1,6 +1,6 @@
 """The cache group of a run. Its members are the mounts, and two processes of `keelfs client cache` with a disk each.
 
-Faults hit these two, so the programs on the mounts must not notice them.
+Faults target these two processes, and must be invisible to the programs on the mounts.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _COMMAND_S: Final = 60.0
 
 
 class Group:
-    """`members` and `disks`: by host. `key_file`: None unless the volume is encrypted."""
+    """A run's cache group. `members` and `disks` are keyed by host. `key_file` is None unless the volume is encrypted."""
 
     def __init__(self, home: Path, lab: Lab, plan: LocalPlan, *, encrypted: bool) -> None:
         self.home = home
@@ -40,20 +40,20 @@ class Group:
 
     @property
     def mount_options(self) -> list[object]:
-        """With little memory, most reads need the group."""
+        """The options that make a mount join the group. Its buffer is small, so that most reads go to the group."""
         return ["--cache-group", _NAME, "--buffer-size", "16MiB", *(["--key-file", self.key_file] if self.key_file else [])]
 
     def _cache(self, host: str, module: Sequence[str] = KEELFS) -> Program:
         return self._member(host, ["client", "cache", self.url], module)
 
-    def _member(self, host: str, words: Sequence[object], module: Sequence[str] = KEELFS) -> Program:
+    def _member(self, host: str, arguments: Sequence[object], module: Sequence[str] = KEELFS) -> Program:
         options = ["--cache-group", _NAME, "--group-weight", 2, "--cache-dir", self.disks[host].place, "--cache-size", "256MiB"]
         return Program(
-            [*words, *options], self.home / f"{host}.log", prefix=self._lab.prefix(host), module=module, env=self._env
+            [*arguments, *options], self.home / f"{host}.log", prefix=self._lab.prefix(host), module=module, env=self._env
         )
 
     def start(self) -> None:
-        """After the volume was created, and before it is mounted. Raises HarnessError."""
+        """Start the members. Call this after the volume is created and before it is mounted. Raises HarnessError."""
         for disk in self.disks.values():
             disk.make()
         if self.key_file:
@@ -61,45 +61,46 @@ class Group:
             self.keelfs("volume", "key", "enable", self.url, "--key-file", self.key_file)
         start_all(self.members.values())
 
-    def keelfs(self, *words: object) -> str:
-        """Run a command to its end; its output. Raises ProgramError."""
-        command, env = [sys.executable, *KEELFS, *map(str, words)], os.environ | self._env
-        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=_COMMAND_S)
-        if done.returncode:
-            raise ProgramError(f"keelfs {' '.join(map(str, words))}: {done.stderr}")
-        return done.stdout
+    def keelfs(self, *arguments: object) -> str:
+        """Run a `keelfs` command and return its output. Raises ProgramError."""
+        command, env = [sys.executable, *KEELFS, *map(str, arguments)], os.environ | self._env
+        process = subprocess.run(command, env=env, capture_output=True, text=True, check=False, timeout=_COMMAND_S)
+        if process.returncode:
+            raise ProgramError(f"keelfs {' '.join(map(str, arguments))}: {process.stderr}")
+        return process.stdout
 
     def forge(self, host: str, kind: str) -> None:
-        """Until `mend`, a forger (forger.py) takes the member's place."""
+        """Replace a member with a forger (forger.py) until `heal`."""
         self._replace(host, self._cache(host, ("-m", "jepsen.forger", kind)))
 
     def mount_with_key(self, host: str, key_file: Path) -> None:
-        """Until `mend`, a mount without programs takes the member's place."""
+        """Replace a member with an idle mount that uses `key_file`, until `heal`."""
         mountpoint = self.home / "mounts" / host
         mountpoint.mkdir(exist_ok=True)
         self._replace(host, self._member(host, ["mount", self.url, mountpoint, "--key-file", key_file]))
 
-    def _replace(self, host: str, other: Program) -> None:
+    def _replace(self, host: str, replacement: Program) -> None:
         self.members[host].stop()
-        self.members[host] = other
-        other.start()
+        self.members[host] = replacement
+        replacement.start()
 
     def blocks(self, host: str) -> set[Path]:
-        """The files in the cache of a member or a mount. Their names change while this looks."""
+        """Return the block files in the disk cache of a member or a mount. They may be renamed during the scan."""
         walk = os.walk(self.home / f"{host}.cache")
         return {
             self.home / folder / name for folder, _, names in walk if "/chunks/" in folder for name in names if name[0] != "."
         }
 
-    def mend(self) -> None:
+    def heal(self) -> None:
+        """Undo all faults: free the disks, and get the original members running again."""
         for host, honest in self._honest.items():
             self.disks[host].empty()
             if self.members[host] is not honest:
                 self.members[host].stop()
                 self.members[host] = honest
-            honest.tell(signal.SIGCONT)
+            honest.send_signal(signal.SIGCONT)
         start_all([member for member in self.members.values() if not member.runs])
 
     def stop(self) -> None:
         for member in self.members.values():
-            member.tell(signal.SIGKILL)  # a mount among them ends with the janitor's unmount
+            member.send_signal(signal.SIGKILL)  # if it is a mount, it exits once the janitor unmounts it

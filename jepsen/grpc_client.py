@@ -18,14 +18,14 @@ from keelfs.protos.meta_service_pb2_grpc import MetaStub
 _OUTCOME_UNKNOWN: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
 #: Shorter than many faults, so that the attempts of one change overlap.
 _ATTEMPT_S: Final = 3.0
-_PATIENCE_S: Final = 180.0
+_TIMEOUT_S: Final = 180.0
 _PAUSE_S: Final = 0.05
-#: Connections of its own, which come back soon after a fault.
+#: Do not share connections with other channels, and reconnect quickly after a fault.
 _OPTIONS: Final = (("grpc.use_local_subchannel_pool", 1), ("grpc.max_reconnect_backoff_ms", 1000))
 
 
 class GrpcClient:
-    """Sends each attempt to the next of some gRPC addresses, with this user's certificate. It must be closed."""
+    """Sends attempts to the gRPC addresses in round-robin order, with this user's certificate. It must be closed."""
 
     def __init__(self, addresses: Sequence[str], volume: str) -> None:
         tls = settings().tls_files(addresses)
@@ -44,7 +44,7 @@ class GrpcClient:
         request = getattr(api, f"{method}Request")(volume=self._volume, **fields)
         if hasattr(request, "request_id") and not request.request_id:
             request.request_id = str(uuid.uuid4())
-        deadline_s = time.monotonic() + _PATIENCE_S
+        deadline_s = time.monotonic() + _TIMEOUT_S
         while True:
             try:
                 return getattr(next(self._stubs), method)(request, timeout=_ATTEMPT_S)

@@ -1,6 +1,7 @@
-"""Checks the cluster's own verdict under each fault: it must name the faulty part in time, and be ok again afterwards.
+"""Tests the cluster's health verdict under each fault: it must identify the faulty part in time, and recover afterwards.
 
-The cluster is idle, which hides the most, unless only programs can meet the fault.
+The cluster is idle, because faults are hardest to detect then. A workload runs only for faults that need client activity to
+show.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from jepsen import worker
 from jepsen.cluster import Cluster
 from jepsen.equipment import Equipment
 from jepsen.errors import HarnessError
-from jepsen.faults.fault import Begin
-from jepsen.mending import mend
+from jepsen.faults.fault import Injector
+from jepsen.mending import heal
 from jepsen.nemeses import NEMESES
-from jepsen.run import Course, Plan, Stages, run
+from jepsen.run import Plan, RunLog, Stages, run
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import Level, Problem
@@ -30,19 +31,23 @@ from keelfs.base.errors import ClientError
 
 LIMIT_S: Final = 120.0
 HEADER: Final = "| fault | what | verdict | seconds to name | seconds to recover |\n|---|---|---|---|---|"
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 _HARMLESS_S: Final = 5.0
 
 
 class Expected(NamedTuple):
-    """Findings of these `kinds` must name every part that the pattern `parts` finds in the fault's description. Without
-    `kinds`, no part stays faulty, and the cluster must become ok without mending. `repeats`: the fault ends by itself."""
+    """The health findings that a fault must cause.
+
+    The regex `parts` extracts the faulty parts from the fault's description. Each part must appear in a finding of one of the
+    space-separated `kinds`. If `kinds` is empty, nothing stays faulty, and the cluster must become ok without healing.
+    `repeats` means that the fault ends by itself, so it is injected repeatedly.
+    """
 
     kinds: str = ""
     parts: str = r"\bn\d"
     repeats: bool = False
     may_warn: bool = False  # a warning of these kinds is enough
-    seed: int = 0  # with this one, some clocks are off by more than what is allowed
+    seed: int = 0  # seed 0 skews some clocks beyond the allowed limit
 
 
 def _rows(faults: str, expected: Expected) -> dict[str, Expected]:
@@ -80,7 +85,7 @@ EXPECTED: Final = {
     **_rows("kill_group freeze_group", Expected("no-answer", r"Raft group \d")),
     "flapping": Expected("network-poor", repeats=True, may_warn=True),
     **_rows("lose_packets duplicate_packets", Expected("network-poor", "packets", may_warn=True)),
-    # 200 ms: the shorter delays are those of a healthy long line.
+    # This seed selects 200 ms. The shorter delays are normal for a healthy long-distance link.
     "delay_packets": Expected("network-poor", "ms", seed=5, may_warn=True),
     "flip_cached_bits": Expected("cache-disk-damaged cache-disk-out", _MEMBER, may_warn=True),
     "old_key": Expected("mount-lacks-key", _MEMBER, may_warn=True),
@@ -90,7 +95,7 @@ EXPECTED: Final = {
 
 
 class Outcome(NamedTuple):
-    """A time is None if the limit has passed. `verdict` is then the last one."""
+    """The result for one fault. A time is None if LIMIT_S was exceeded, and `verdict` is then the last verdict seen."""
 
     fault: str
     what: str
@@ -108,10 +113,10 @@ class Outcome(NamedTuple):
         return f"| {self.fault} | {self.what.replace('|', '/')} | {self.verdict} | {named} | {recovered} |"
 
 
-def plans(names: Collection[str] = ()) -> dict[Plan, list[Begin]]:
-    """Divide these faults, or all, among clusters. Faults that need the same equipment share one."""
+def plans(names: Collection[str] = ()) -> dict[Plan, list[Injector]]:
+    """Assign the named faults (by default all) to plans. Faults that need the same equipment share a cluster."""
     by_equipment: dict[Equipment, Plan] = {}
-    by_fault: dict[Begin, Plan] = {}
+    by_fault: dict[Injector, Plan] = {}
     for nemesis in NEMESES.values():
         needs = nemesis.needs
         workload = "mirrors" if needs.mirror else "models" if needs.group else "closed-files" if needs.expiry else "versions"
@@ -125,19 +130,19 @@ def plans(names: Collection[str] = ()) -> dict[Plan, list[Begin]]:
     return {plan: [fault for fault in by_fault if by_fault[fault] == plan] for plan in by_fault.values()}
 
 
-def check(plan: Plan, faults: Collection[Begin], results: Path, show: Callable[[Outcome], None]) -> bool:
-    """Try the faults one after the other, and return whether all have passed. Raises HarnessError, ClientError."""
+def check(plan: Plan, faults: Collection[Injector], results: Path, show: Callable[[Outcome], None]) -> bool:
+    """Test the faults one at a time, and return whether all passed. Raises HarnessError, ClientError."""
     outcomes = []
 
-    def work(plan: Plan, cluster: Cluster, course: Course, _: object) -> None:
+    def work(plan: Plan, cluster: Cluster, run_log: RunLog, _: object) -> None:
         with contextlib.ExitStack() as stack:
             if cluster.store or cluster.group:
-                stages = Stages(plan, cluster, course)
+                stages = Stages(plan, cluster, run_log)
                 stages.call(worker.PREPARE, 0)
                 stack.enter_context(stages.programs())
             for fault in faults:
                 cluster.await_health()
-                outcomes.append(_try(cluster, fault))
+                outcomes.append(_test_fault(cluster, fault))
                 show(outcomes[-1])
 
     run(plan, results, lambda _: None, work)
@@ -145,7 +150,7 @@ def check(plan: Plan, faults: Collection[Begin], results: Path, show: Callable[[
 
 
 def _verdict(cluster: Cluster) -> HealthVerdict:
-    """The verdict of `keelfs status`, with new connections as the command has."""
+    """Return the verdict of `keelfs status`. Like that command, use new connections."""
 
     def connect(address: str) -> contextlib.closing[AdminClient]:
         return contextlib.closing(AdminClient(address, cluster_view.DEADLINE_S, tls=cluster.plan.client_tls))
@@ -159,12 +164,12 @@ def _verdict(cluster: Cluster) -> HealthVerdict:
 
 @contextlib.contextmanager
 def _watching(cluster: Cluster) -> Iterator[list[tuple[float, HealthVerdict]]]:
-    """Collect verdicts, each with the seconds since now. A thread does that, because some faults are over when they return."""
+    """Collect (elapsed seconds, verdict) pairs. This needs a thread, because some faults end before their function returns."""
     verdicts: list[tuple[float, HealthVerdict]] = []
-    ending, began_s = threading.Event(), time.monotonic()
+    stop, began_s = threading.Event(), time.monotonic()
 
     def watch() -> None:
-        while not ending.wait(_LOOK_S):
+        while not stop.wait(_POLL_S):
             verdict = _verdict(cluster)
             verdicts.append((time.monotonic() - began_s, verdict))
 
@@ -173,19 +178,21 @@ def _watching(cluster: Cluster) -> Iterator[list[tuple[float, HealthVerdict]]]:
     try:
         yield verdicts
     finally:
-        ending.set()
+        stop.set()
         thread.join()
 
 
-def _first(
-    verdicts: list[tuple[float, HealthVerdict]], is_wanted: Callable[[HealthVerdict], object], meanwhile: Callable[[], object]
+def _await_verdict(
+    verdicts: list[tuple[float, HealthVerdict]], predicate: Callable[[HealthVerdict], object], meanwhile: Callable[[], object]
 ) -> tuple[float | None, HealthVerdict]:
-    """Wait for a wanted verdict, and return its time. After the limit, return None and the last verdict. Raises
-    HarnessError if the verdicts stop coming."""
+    """Wait for a verdict that satisfies `predicate`, and return its time and the verdict.
+
+    After LIMIT_S, return None and the last verdict. Raises HarnessError if no more verdicts arrive.
+    """
     deadline_s = time.monotonic() + 2 * LIMIT_S
     while True:
         for at_s, verdict in verdicts[:]:
-            if at_s > LIMIT_S or is_wanted(verdict):
+            if at_s > LIMIT_S or predicate(verdict):
                 return (at_s if at_s <= LIMIT_S else None), verdict
         if time.monotonic() > deadline_s:
             raise HarnessError("the thread that collects verdicts has died or hangs; look for its traceback above")
@@ -193,54 +200,56 @@ def _first(
 
 
 def _pause() -> None:
-    time.sleep(_LOOK_S)
+    time.sleep(_POLL_S)
 
 
 def _read_through(cluster: Cluster, member: str) -> None:
-    """Read the files on a member's mount. It needs no key to serve its group, so only a program can miss one."""
+    """Read all files on a member's mount. Serving the group needs no key, so only a read reveals that one is missing."""
     assert cluster.group is not None
     for path in (cluster.group.home / "mounts" / member).rglob("*"):
         with contextlib.suppress(OSError):
             path.read_bytes()
 
 
-def _try(cluster: Cluster, fault: Begin) -> Outcome:
+def _test_fault(cluster: Cluster, fault: Injector) -> Outcome:
     name, leader = fault.__name__, cluster.await_leader()
     expected = EXPECTED[name]
 
-    def begin() -> str:
+    def inject() -> str:
         return fault(cluster, leader, random.Random(expected.seed)).what
 
-    def naming(verdict: HealthVerdict, part: str) -> list[Problem]:
+    def findings_about(verdict: HealthVerdict, part: str) -> list[Problem]:
         pattern = rf"\b({part}|{re.escape(cluster.lab.address.get(part, part))})\b"
         findings = [finding for finding in (*verdict.problems, *verdict.warnings) if finding.kind in expected.kinds.split()]
         return [finding for finding in findings if re.search(pattern, finding.text)]
 
     def is_named(verdict: HealthVerdict) -> bool:
         verdict = verdict if expected.may_warn else verdict._replace(warnings=())
-        return bool(parts) and all(naming(verdict, part) for part in parts)
+        return bool(parts) and all(findings_about(verdict, part) for part in parts)
 
     def is_ok(verdict: HealthVerdict) -> bool:
-        return verdict.level is Level.OK and not any(naming(verdict, part) for part in parts)
+        return verdict.level is Level.OK and not any(findings_about(verdict, part) for part in parts)
 
     with _watching(cluster) as verdicts:
-        what = begin()
+        description = inject()
         if name == "old_key":
-            _read_through(cluster, what)
-        parts = re.findall(expected.parts, what) or re.findall(expected.parts, name)
+            _read_through(cluster, description)
+        parts = re.findall(expected.parts, description) or re.findall(expected.parts, name)
         if not expected.kinds:
             time.sleep(_HARMLESS_S)
             verdicts.clear()
-        named_s, verdict = _first(verdicts, is_named if expected.kinds else is_ok, begin if expected.repeats else _pause)
-    mending_s = time.monotonic()
-    mend(cluster)
-    mending_s = time.monotonic() - mending_s
+        named_s, verdict = _await_verdict(
+            verdicts, is_named if expected.kinds else is_ok, inject if expected.repeats else _pause
+        )
+    healing_s = time.monotonic()
+    heal(cluster)
+    healing_s = time.monotonic() - healing_s
     with _watching(cluster) as verdicts:
-        ok_s, afterwards = _first(verdicts, is_ok, _pause)
-    named = [(finding, part) for part in parts for finding in naming(verdict, part)]
-    words = dict.fromkeys(f"{'warning ' * (finding.level is Level.OK)}{finding.kind} {part}" for finding, part in named)
+        ok_s, afterwards = _await_verdict(verdicts, is_ok, _pause)
+    matches = [(finding, part) for part in parts for finding in findings_about(verdict, part)]
+    details = dict.fromkeys(f"{'warning ' * (finding.level is Level.OK)}{finding.kind} {part}" for finding, part in matches)
     if named_s is None or ok_s is None:
         verdict = verdict if named_s is None else afterwards
-        words = dict.fromkeys(finding.text for finding in (*verdict.problems, *verdict.warnings))
-    text = ", ".join([verdict.level, *words])
-    return Outcome(name, what, text, named_s, None if ok_s is None else mending_s + ok_s)
+        details = dict.fromkeys(finding.text for finding in (*verdict.problems, *verdict.warnings))
+    text = ", ".join([verdict.level, *details])
+    return Outcome(name, description, text, named_s, None if ok_s is None else healing_s + ok_s)

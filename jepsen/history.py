@@ -1,17 +1,18 @@
-"""Histories: what every client asked, when, and what it was told. One JSON object a line, so a crash loses no more than one.
+"""Histories: the invocations and completions of all clients' operations.
+
+Each event is one line of JSON, so a crash loses at most one:
 
     {"client":0,"process":3,"kind":"invoke","op":"set","key":"f1/a","value":7,"at":12.345678}
     {"client":0,"process":3,"kind":"ok","op":"set","key":"f1/a","value":null,"at":12.351902}
 
-Rules:
-- `invoke` is written before the system call, the answer after it, so an operation took effect between the two, if at all.
-- `ok`: it took effect, or it is a question and this is the answer. `fail`: it certainly changed nothing. `info`: nobody knows;
-  it may take effect at any later time, so its process does nothing more and another one goes on in its place.
-- `at` is the machine's monotonic clock, in seconds since the run began: all clients are on one machine.
-- Faults are operations of the client `NEMESIS`: from `invoke` until `ok` the fault is there. After `fail` it was none: nothing
-  came of it. The value of its `invoke` may be a list of volumes: then it promises that all others keep working.
+- `invoke` is written before the system call and the completion after it, so an operation took effect between them, if at all.
+- `ok` means that the operation succeeded, and `fail` that it definitely had no effect. `info` is indeterminate: the operation
+  may take effect at any later time, so its process is retired and a new process replaces it.
+- `at` is in seconds since the start of the run. All clients are on one machine, and share its monotonic clock.
+- Faults are operations of the client `NEMESIS`, and are active from `invoke` until `ok`. `fail` means that a fault had no
+  effect. If the value of its `invoke` is a list of volumes, all other volumes must stay available.
 
-The first line of a file says what was run: workload, nemesis, seed, versions.
+The first line of a file is a header with the workload, nemesis, seed and versions.
 """
 
 from __future__ import annotations
@@ -37,12 +38,12 @@ KINDS: Final[tuple[Kind, ...]] = ("invoke", "ok", "fail", "info")
 
 
 class HistoryError(HarnessError):
-    """A file that is no history, with the line that is wrong."""
+    """A history is malformed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One line. `client` is the mount, `process` one of the programs on it."""
+    """An invocation or a completion. `client` identifies the mount, and `process` a logical process on it."""
 
     client: int
     process: int
@@ -58,7 +59,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """A question with its answer. `returned` is infinite when the outcome is not known."""
+    """An invocation paired with its completion. `returned` is infinite if the operation is indeterminate."""
 
     client: int
     process: int
@@ -85,7 +86,7 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """`about`: the first line. `operations` by the time of their call, `faults` those of the nemesis."""
+    """A parsed history: its header (`about`), and the operations of the clients and of the nemesis, in invocation order."""
 
     about: dict[str, Any]
     operations: tuple[Operation, ...]
@@ -93,63 +94,76 @@ class History:
 
 
 def pair(events: Iterable[Event]) -> list[Operation]:
-    """Operations by the time of their call; `fail` and `info` have no result but the reason. Raises HistoryError."""
-    made: list[Operation] = []
-    open_: dict[tuple[int, int], Event] = {}
+    """Pair invocations with their completions, and return the operations in invocation order.
+
+    The result of a `fail` or `info` operation is its error. Raises HistoryError.
+    """
+    operations: list[Operation] = []
+    pending: dict[tuple[int, int], Event] = {}
     for event in sorted(events, key=lambda event: event.at):
-        who = event.client, event.process
+        process = event.client, event.process
         if event.kind == INVOKE:
-            if who in open_:
-                raise HistoryError(f"process {event.process} asks {event.op!r} and has no answer to {open_[who].op!r}")
-            open_[who] = event
+            if process in pending:
+                raise HistoryError(f"process {event.process} invokes {event.op!r} before completing {pending[process].op!r}")
+            pending[process] = event
             continue
-        asked = open_.pop(who, None)
-        if asked is None or asked.op != event.op:
-            raise HistoryError(f"process {event.process} is told of {event.op!r}, which it has not asked")
-        made.append(_operation(asked, event.kind, event.value, inf if event.kind == INFO else event.at))
-    made += [_operation(asked, INFO, "no answer", inf) for asked in open_.values()]
-    return sorted(made, key=lambda operation: operation.called)
+        invocation = pending.pop(process, None)
+        if invocation is None or invocation.op != event.op:
+            raise HistoryError(f"process {event.process} completes {event.op!r}, which it has not invoked")
+        operations.append(_operation(invocation, event.kind, event.value, inf if event.kind == INFO else event.at))
+    operations += [_operation(invocation, INFO, "no answer", inf) for invocation in pending.values()]
+    return sorted(operations, key=lambda operation: operation.called)
 
 
-def _operation(asked: Event, kind: Kind, result: Any, returned: float) -> Operation:
-    return Operation(asked.client, asked.process, asked.op, asked.key, asked.value, result, kind, asked.at, returned)
+def _operation(invocation: Event, kind: Kind, result: Any, returned: float) -> Operation:
+    return Operation(
+        invocation.client,
+        invocation.process,
+        invocation.op,
+        invocation.key,
+        invocation.value,
+        result,
+        kind,
+        invocation.at,
+        returned,
+    )
 
 
 def write(path: Path, about: dict[str, Any], events: Iterable[Event]) -> None:
-    """A whole history; nothing is there before."""
+    """Write a complete history to a new file."""
     with open(path, "x", encoding="utf-8") as file:
         file.write(json.dumps({"format": FORMAT, **about}) + "\n")
         file.writelines(f"{event.line()}\n" for event in sorted(events, key=lambda event: event.at))
 
 
-def read_events(lines: Iterable[str], where: str) -> list[Event]:
-    """Lines without the first one. A last line that was cut off by a crash is left out. Raises HistoryError."""
+def read_events(lines: Iterable[str], source: str) -> list[Event]:
+    """Parse event lines, without the header. Ignore a last line that a crash has truncated. Raises HistoryError."""
     events: list[Event] = []
-    cut = ""
+    parse_error = ""
     for number, line in enumerate(lines, 1):
-        if cut:
-            raise HistoryError(cut)
+        if parse_error:
+            raise HistoryError(parse_error)
         try:
-            found = json.loads(line)
-            if found["kind"] not in KINDS:
-                raise ValueError(f"kind {found['kind']!r}")
-            events.append(Event(**found))
+            fields = json.loads(line)
+            if fields["kind"] not in KINDS:
+                raise ValueError(f"kind {fields['kind']!r}")
+            events.append(Event(**fields))
         except (ValueError, TypeError, KeyError) as error:
-            cut = f"{where}, event {number}: {error!r}"
+            parse_error = f"{source}, event {number}: {error!r}"
             if line.endswith("\n"):
-                raise HistoryError(cut) from error
+                raise HistoryError(parse_error) from error
     return events
 
 
 def read(path: Path) -> History:
-    """Raises HistoryError, OSError."""
+    """Load a history file. Raises HistoryError, OSError."""
     with open(path, encoding="utf-8") as file:
         try:
             about = json.loads(file.readline())
             if about["format"] != FORMAT:
-                raise HistoryError(f"{path} has format {about['format']}, this program knows {FORMAT}")
+                raise HistoryError(f"{path} has format {about['format']}, but this program supports only format {FORMAT}")
         except (ValueError, TypeError, KeyError) as error:
-            raise HistoryError(f"{path} is no history: its first line does not say what was run") from error
+            raise HistoryError(f"{path} is not a history: its first line is not a valid header") from error
         events = read_events(file, str(path))
     return History(
         about,

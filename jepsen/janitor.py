@@ -1,8 +1,8 @@
-"""A process beside the harness that cleans up when the harness dies: `python -m jepsen.janitor HOME`, with a pipe as its input.
+"""A watchdog process that cleans up if the harness dies: `python -m jepsen.janitor HOME PID`.
 
-As long as the pipe is open it does nothing. A harness that ends by itself writes a line first; one that was killed does not,
-and then everything that it has started ends here: processes on the lab's hosts, mounts, namespaces, and the folder with the
-cluster's state.
+It waits until the pipe on its standard input closes. A harness that exits normally writes a line first. If that line is
+missing, the janitor removes everything that the harness has created: processes on the lab's hosts, mounts, namespaces, and the
+directory with the cluster's state.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ _DONE: Final = b"done\n"
 
 
 class Janitor:
-    """The harness's end of it."""
+    """The harness's handle on the janitor process."""
 
     def __init__(self, home: Path) -> None:
-        """It must be started in the machine's own network, before the harness enters the lab's."""
+        """Start the janitor. This must happen before the harness enters the lab's network namespace."""
         command = [sys.executable, "-m", "jepsen.janitor", str(home), str(os.getpid())]
         self._child = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
 
     def dismiss(self) -> None:
-        """The harness has cleaned up itself."""
+        """Let the janitor exit without cleaning up, because the harness has done so."""
         pipe: IO[bytes] | None = self._child.stdin
         assert pipe is not None
         pipe.write(_DONE)
@@ -39,15 +39,15 @@ class Janitor:
 
 
 def clean(home: Path, owner: int) -> None:
-    """Everything that the harness `owner` has made, in any state."""
-    unmount(home)  # first: a process that waits for the kernel cannot end
-    network.remove_of(owner)
+    """Remove everything that the harness with the process ID `owner` has created."""
+    unmount(home)  # first, because a process that is blocked in the kernel cannot exit
+    network.remove_owned_by(owner)
     unmount(home)
     shutil.rmtree(home, ignore_errors=True)
 
 
 def unmount(home: Path) -> None:
-    """All mounts below the folder, by force, the innermost first. A disk that stands still holds whoever writes to it."""
+    """Force-unmount everything below `home`, innermost first. Thaw each disk first, because a frozen one blocks its writers."""
     for line in reversed(Path("/proc/self/mountinfo").read_text().splitlines()):
         mountpoint = line.split()[4]
         if mountpoint.startswith(f"{home}/"):
@@ -59,7 +59,7 @@ def unmount(home: Path) -> None:
 def main() -> None:
     home, owner = Path(sys.argv[1]), int(sys.argv[2])
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # whoever ends the harness this way lets it clean up, and then this one
+        signal.signal(number, signal.SIG_IGN)  # on these signals the harness cleans up, and then dismisses the janitor
     if sys.stdin.buffer.read() != _DONE:
         clean(home, owner)
 

@@ -1,7 +1,7 @@
-"""The verdict on a history: what its workload's checker says, and what holds for every workload.
+"""Checks a history with its workload's checker, and with the checks that apply to all workloads.
 
-Programs see no error but those that the nemesis has to bring, unless it was after the mounts themselves; and every operation
-ends when everything is healed.
+Programs may see only the errors that the nemesis declares, unless it attacks the mounts themselves. Every operation must
+complete once all faults are healed.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ from jepsen.workloads import VOLUMES, WORKLOADS, junctions
 PASS: Final = "pass"
 VIOLATION: Final = "violation"
 UNDECIDED: Final = "undecided"
-_SHOWN: Final = 5
-#: While a Raft group is lost, no mount may go longer without a success in a volume of another. It is for a busy machine.
+_EVIDENCE_MAX: Final = 5
+#: While one Raft group is down, each mount must complete an operation in the other groups' volumes at least this often. The
+#: limit allows for a busy machine.
 SPARED_GAP_S: Final = 6.0
 
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """`why`: of UNDECIDED. `seconds`: the checkers' time."""
+    """The result of checking a history. `why` explains an UNDECIDED verdict, and `seconds` is the checkers' CPU time."""
 
     verdict: str
     violations: tuple[Violation, ...]
@@ -41,33 +42,34 @@ def judge(history: History) -> Judgement:
     began = time.process_time()
     violations = [Violation("all is well in the end", problem) for problem in history.about["problems"]]
     violations += _errors(history) + _delays(history) + _stalls(history)
-    why, nemesis = "", NEMESES[history.about["nemesis"]]
+    undecided_reason = ""
+    nemesis = NEMESES[history.about["nemesis"]]
     losses = history.faults if nemesis.needs.restores else ()
     try:
         violations += WORKLOADS[history.about["workload"]].check((*history.operations, *losses))
     except Undecided as error:
-        why = str(error)
+        undecided_reason = str(error)
     if not any(operation.kind == OK for operation in history.operations):
-        why = "nothing succeeded, so nothing was tried"
+        undecided_reason = "nothing succeeded, so nothing was tested"
     elif nemesis.faults and all(fault.kind == FAIL for fault in history.faults if fault.op != MOVE):
-        why = "no fault took effect, so nothing was tried"
+        undecided_reason = "no fault took effect, so nothing was tested"
     elif nemesis.keeps_moving and not any(fault.op == MOVE and fault.kind == OK for fault in history.faults):
-        why = "no volume has moved, so moves were not tried"
+        undecided_reason = "no volume has moved, so moves were not tested"
     elif "proxied" in history.about and not through_proxies(history):
-        why = "no proxy was seen to serve a mount, so proxies were not tried"
-    verdict = VIOLATION if violations else UNDECIDED if why else PASS
-    return Judgement(verdict, tuple(violations), why, time.process_time() - began)
+        undecided_reason = "no proxy was seen to serve a mount, so proxies were not tested"
+    verdict = VIOLATION if violations else UNDECIDED if undecided_reason else PASS
+    return Judgement(verdict, tuple(violations), undecided_reason, time.process_time() - began)
 
 
 def through_proxies(history: History) -> dict[str, int]:
-    """For each proxy, the successful operations of its mounts between two consecutive moments at which they were seen there."""
-    seen = {(at_s, client): node for at_s, client, node in history.about.get("proxied", ())}
-    moments = sorted({at_s for at_s, _ in seen})
+    """Count the successful operations per proxy. One counts if the samples before and after it show its mount at that proxy."""
+    proxy_at = {(at_s, client): node for at_s, client, node in history.about.get("proxied", ())}
+    sample_times = sorted({at_s for at_s, _ in proxy_at})
     counts = Counter[str]()
     for operation in history.operations:
-        if operation.kind == OK and 0 < (after := bisect_left(moments, operation.called)) < len(moments):
-            node = seen.get((moments[after - 1], operation.client))
-            if node and node == seen.get((moments[after], operation.client)):
+        if operation.kind == OK and 0 < (after := bisect_left(sample_times, operation.called)) < len(sample_times):
+            node = proxy_at.get((sample_times[after - 1], operation.client))
+            if node and node == proxy_at.get((sample_times[after], operation.client)):
                 counts[node] += 1
     return dict(sorted(counts.items()))
 
@@ -76,27 +78,29 @@ def _errors(history: History) -> list[Violation]:
     nemesis = NEMESES[history.about["nemesis"]]
     if not nemesis.spares_programs:
         return []
-    expected = {f"error: {name}" for name in nemesis.tells}
+    expected = {f"error: {name}" for name in nemesis.allowed_errors}
     hanging = [operation for operation in history.operations if operation.result == "no answer"]
     results = ((operation, str(operation.result)) for operation in history.operations)
     failed = [operation for operation, result in results if result.startswith("error") and result not in expected]
-    found = []
+    violations = []
     if failed:
-        what = f"{len(failed)} operations failed, the first one with {failed[0].result}"
-        found.append(Violation("no error reaches a program", what, tuple(failed[:_SHOWN])))
+        message = f"{len(failed)} operations failed, the first one with {failed[0].result}"
+        violations.append(Violation("no error reaches a program", message, tuple(failed[:_EVIDENCE_MAX])))
     if hanging:
-        found.append(Violation("everything ends", f"{len(hanging)} operations never had an answer", tuple(hanging[:_SHOWN])))
-    return found
+        violations.append(
+            Violation("everything ends", f"{len(hanging)} operations never completed", tuple(hanging[:_EVIDENCE_MAX]))
+        )
+    return violations
 
 
 def _stalls(history: History) -> list[Violation]:
-    """Of volumes that a fault has promised to spare. A workload that is not in VOLUMES needs all volumes of its run."""
+    """Report stalls in volumes that a fault must not affect. A workload that is not in VOLUMES depends on all volumes."""
     has_several = history.about["workload"] in VOLUMES
     successes: dict[tuple[int, str], list[float]] = defaultdict(list)
     for operation in history.operations:
         volume = junctions.volume_of(operation) if has_several else ""
         successes[operation.client, volume] += [operation.returned] if operation.kind == OK else []
-    found = []
+    violations = []
     for fault in history.faults:
         if fault.kind != OK or not isinstance(fault.value, list):
             continue
@@ -104,11 +108,11 @@ def _stalls(history: History) -> list[Violation]:
             if volume in fault.value or (fault.value and volume in ("", junctions.ACROSS)):
                 continue
             during = sorted(at for at in times if fault.called < at < fault.returned)
-            gap_s = max(later - sooner for sooner, later in pairwise([fault.called, *during, fault.returned]))
+            gap_s = max(later - earlier for earlier, later in pairwise([fault.called, *during, fault.returned]))
             if gap_s > SPARED_GAP_S:
-                what = f"nothing succeeded in {volume or 'the volume'} on client {client} for {gap_s:.1f} s"
-                found.append(Violation("the volumes of other groups keep working", what, (fault,)))
-    return found
+                message = f"nothing succeeded in {volume or 'the volume'} on client {client} for {gap_s:.1f} s"
+                violations.append(Violation("the volumes of other groups keep working", message, (fault,)))
+    return violations
 
 
 def _delays(history: History) -> list[Violation]:
@@ -118,4 +122,6 @@ def _delays(history: History) -> list[Violation]:
     ]
     if not late:
         return []
-    return [Violation("delays are bounded", f"{len(late)} operations took more than {limit_s:g} s", tuple(late[:_SHOWN]))]
+    return [
+        Violation("delays are bounded", f"{len(late)} operations took more than {limit_s:g} s", tuple(late[:_EVIDENCE_MAX]))
+    ]

@@ -1,6 +1,6 @@
-"""Many runs, each a process of its own, several side by side: most of a run is waiting.
+"""Executes many runs in parallel processes, because a run spends most of its time waiting.
 
-One that finds something is reported and the rest goes on.
+A failed run is reported, and does not stop the others.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from jepsen.run import suits
 from jepsen.workloads import WORKLOADS
 
 _SEEDS: Final = 10**6
-ATTEMPTS: Final = 3  # in which a planted defect must be found
+ATTEMPTS: Final = 3  # runs within which an injected defect must be detected
 JOBS: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Matrix:
-    """`pairs`: workload and nemesis, `defects` by their names; `seconds` of each run."""
+    """A set of runs: (workload, nemesis) `pairs` and the names of `defects`. Each run lasts `seconds`."""
 
     what: str
     pairs: tuple[tuple[str, str], ...]
@@ -74,70 +74,74 @@ _MIXED: Final = tuple((workload, "mixed-store" if suits(workload, "mixed-store")
 _MOVES: Final = tuple((workload, "mixed-moves") for workload in reversed(WORKLOADS) if suits(workload, "mixed-moves"))
 MATRICES: Final = {
     "short": Matrix("each workload and each kind of fault, 10 minutes", _SHORT, 45.0),
-    "long": Matrix("each workload under each nemesis, hours; those first that were run least", _EVERYTHING, 60.0),
-    "mixed": Matrix("each workload under everything at once, 5 minutes each", _MIXED, 300.0),
+    "long": Matrix("each workload under each nemesis, hours; the least tested pairs first", _EVERYTHING, 60.0),
+    "mixed": Matrix("each workload under mixed faults, 5 minutes each", _MIXED, 300.0),
     "moves": Matrix("workloads under mixed faults while their volumes move, 5 minutes each", _MOVES, 300.0),
     "defects": Matrix("each planted defect with the run that must find it", (), 20.0, defects=tuple(DEFECTS)),
 }
 
 
 def least_run(pairs: tuple[tuple[str, str], ...], seed: int) -> list[tuple[str, str]]:
-    """Those first that have the fewest recorded runs; equal ones in an order that the seed gives."""
-    runs = Counter((one["workload"], one["nemesis"]) for one in record.load() if not one["defect"])
+    """Sort pairs by their number of recorded runs, fewest first. The seed breaks ties."""
+    runs = Counter((run["workload"], run["nemesis"]) for run in record.load() if not run["defect"])
     return sorted(random.Random(seed).sample(pairs, len(pairs)), key=lambda pair: runs[pair])
 
 
 class Runs:
-    """Of one matrix."""
+    """Executes the runs of one matrix, each with the next seed."""
 
     def __init__(self, seconds: float, seed: int, results: Path) -> None:
         self._seconds = seconds
         self._seeds = itertools.count(seed)
         self._results = results
 
-    def one(self, workload: str, nemesis: str, *more: str) -> int:
-        """The exit code of a run, whose output comes whole."""
+    def run(self, workload: str, nemesis: str, *options: str) -> int:
+        """Execute one run, print its output in one piece, and return its exit code."""
         seed = next(self._seeds)
-        words = ["run", workload, nemesis, "--seed", seed, "--seconds", self._seconds, *more]
-        # A mount namespace that is made elsewhere meanwhile would keep a copy of the run's disks, which then stay broken.
-        command = ["unshare", "--mount", sys.executable, "-m", "jepsen", *map(str, words), "--results", str(self._results)]
-        done = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-        print("python -m jepsen", *words, f"\n{done.stdout}", flush=True)
-        return done.returncode
+        arguments = ["run", workload, nemesis, "--seed", seed, "--seconds", self._seconds, *options]
+        # Use a private mount namespace. Otherwise a namespace that another process creates meanwhile would keep the run's disks
+        # mounted, and they could not be repaired.
+        command = ["unshare", "--mount", sys.executable, "-m", "jepsen", *map(str, arguments), "--results", str(self._results)]
+        process = subprocess.run(command, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        print("python -m jepsen", *arguments, f"\n{process.stdout}", flush=True)
+        return process.returncode
 
     def pair(self, workload: str, nemesis: str) -> str:
-        """What is wrong with it; "" when nothing is."""
-        code = self.one(workload, nemesis)
+        """Run a workload under a nemesis. Return a failure message, or "" if the run passed."""
+        code = self.run(workload, nemesis)
         return f"{workload} under {nemesis}: exit code {code}" if code else ""
 
     def defect(self, name: str) -> str:
-        """The same: it must be found."""
+        """Run with an injected defect. Return a failure message, or "" if the defect was detected."""
         defect = DEFECTS[name]
-        words = ("--defect", name, "--mounts-at", defect.mounts_at)
-        found = any(self.one(defect.workload, defect.nemesis, *words) == 1 for _ in range(ATTEMPTS))
-        return "" if found else f"{name} was not found in {ATTEMPTS} runs"
+        arguments = ("--defect", name, "--mounts-at", defect.mounts_at)
+        is_detected = any(self.run(defect.workload, defect.nemesis, *arguments) == 1 for _ in range(ATTEMPTS))
+        return "" if is_detected else f"{name} was not found in {ATTEMPTS} runs"
 
 
 def in_lanes(tasks: Sequence[Callable[[], str]], jobs: int, minutes: float) -> list[str]:
-    """What all have said. Each is done once; with an end to `minutes`, again and again, and none begins later than that."""
-    until = time.monotonic() + minutes * 60
-    left = iter(tasks) if math.isinf(minutes) else itertools.cycle(tasks)
+    """Run tasks on `jobs` threads, and return their results.
+
+    If `minutes` is infinite, each task runs once. Otherwise the tasks repeat, and none starts after that time.
+    """
+    deadline_s = time.monotonic() + minutes * 60
+    remaining = iter(tasks) if math.isinf(minutes) else itertools.cycle(tasks)
 
     def lane(_number: int) -> list[str]:
-        return [task() for task in itertools.takewhile(lambda _: time.monotonic() < until, left)]
+        return [task() for task in itertools.takewhile(lambda _: time.monotonic() < deadline_s, remaining)]
 
     with ThreadPoolExecutor(jobs) as pool:
-        return [said for lane_said in pool.map(lane, range(jobs)) for said in lane_said]
+        return [outcome for outcomes in pool.map(lane, range(jobs)) for outcome in outcomes]
 
 
-def run_all(which: str, seed: int | None, results: Path, jobs: int, seconds: float | None, minutes: float) -> int:
-    """0 when every run was clean, and every defect was found."""
-    matrix = MATRICES[which]
+def run_all(matrix_name: str, seed: int | None, results: Path, jobs: int, seconds: float | None, minutes: float) -> int:
+    """Run a matrix. Return 0 if every run passed and every defect was detected, and 1 otherwise."""
+    matrix = MATRICES[matrix_name]
     seed = random.SystemRandom().randrange(_SEEDS) if seed is None else seed
-    pairs = least_run(matrix.pairs, seed) if which == "long" else matrix.pairs
+    pairs = least_run(matrix.pairs, seed) if matrix_name == "long" else matrix.pairs
     runs = Runs(seconds or matrix.seconds, seed, results)
     tasks = [*(partial(runs.pair, *pair) for pair in pairs), *(partial(runs.defect, name) for name in matrix.defects)]
-    said = in_lanes(tasks, jobs, minutes)
-    wrong = [one for one in said if one]
-    print(f"{len(said) - len(wrong)} of {len(said)} as they should be", *wrong, sep="\n  ")
-    return 1 if wrong else 0
+    outcomes = in_lanes(tasks, jobs, minutes)
+    failures = [outcome for outcome in outcomes if outcome]
+    print(f"{len(outcomes) - len(failures)} of {len(outcomes)} runs had the expected result", *failures, sep="\n  ")
+    return 1 if failures else 0

@@ -1,6 +1,6 @@
-"""Nodes that join and leave the cluster under test, as an operator has them do it.
+"""Adds and removes nodes of the cluster under test, as an operator would.
 
-`Cluster.nodes` are those that belong to it; each is started when it is added, and stopped when it is removed.
+`Cluster.nodes` holds the current members. A node is started when it is added, and stopped when it is removed.
 """
 
 from __future__ import annotations
@@ -18,48 +18,48 @@ from keelfs.admin.node.node_directory import SETUP_NAME
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
-_PATIENCE_S: Final = 120.0
+_TIMEOUT_S: Final = 120.0
 
 
 def voters(cluster: Cluster) -> set[str]:
-    """As the cluster says."""
+    """Return the names of the voters, as the cluster reports them."""
     return {member.name for member in cluster.admin.members().members if member.voter}
 
 
 def add(cluster: Cluster, name: str) -> None:
-    """With an empty disk, until it votes. Raises ClientError, ProgramError."""
+    """Add a node with an empty disk, and wait until it is a voter. Raises ClientError, ProgramError."""
     node = cluster.place(name)
     joining.add(cluster.admin, cluster.data(name), cluster.plan.settings(node))
     cluster.nodes[name] = cluster.programs[name]
     cluster.nodes[name].start()
-    joining.promote(cluster.admin, name, _PATIENCE_S)
-    groups.await_nodes(cluster.admin, _PATIENCE_S, lambda text: None, node=name)
+    joining.promote(cluster.admin, name, _TIMEOUT_S)
+    groups.await_nodes(cluster.admin, _TIMEOUT_S, lambda text: None, node=name)
 
 
 def remove(cluster: Cluster, name: str) -> None:
-    """And wipe its disk. Raises ClientError, ProgramError."""
-    further = groups.with_member(cluster.admin, name)
+    """Remove a node from the cluster, kill it, and wipe its disk. Raises ClientError, ProgramError."""
+    other_groups = groups.with_member(cluster.admin, name)
     try:
         cluster.admin.remove_member(name)
     except ClientError as error:
         if error.exit_code != ExitCode.UNAVAILABLE:
             raise
-        if name in {member.name for member in cluster.admin.members().members}:  # it was the leader, and died just then
+        if name in {member.name for member in cluster.admin.members().members}:  # it was the leader, and had just died
             cluster.admin.remove_member(name)
-    groups.remove_node(further, name, force=False)
+    groups.remove_node(other_groups, name, force=False)
     cluster.nodes.pop(name).kill()
     wipe(cluster, name)
 
 
 def replace(cluster: Cluster, name: str) -> None:
-    """What helps when its disk is lost. Raises ClientError, ProgramError."""
+    """Remove a node and add it again empty, as after the loss of its disk. Raises ClientError, ProgramError."""
     cluster.nodes[name].kill()
     remove(cluster, name)
     add(cluster, name)
 
 
 def restore(cluster: Cluster) -> None:
-    """Those that the cluster was founded with are its members again. Raises ClientError, ProgramError."""
+    """Restore the cluster's original membership. Raises ClientError, ProgramError."""
     planned = [node.name for node in cluster.plan.nodes]
     for name in planned:
         if name not in cluster.nodes:
@@ -69,7 +69,7 @@ def restore(cluster: Cluster) -> None:
 
 
 def is_lost(cluster: Cluster) -> bool:
-    """Whether the disks of all nodes are empty, but for the mark of a refused restore."""
+    """Return whether all nodes' disks are empty, except for the marker file that a refused restore leaves."""
     return all(path.name == SETUP_NAME for name in cluster.nodes for path in cluster.data(name).iterdir())
 
 
@@ -80,7 +80,7 @@ def rebuild(cluster: Cluster) -> None:
     options += ["--name", first.name, "--listen", first.listen]
     run(*cluster.lab.prefix(first.name), sys.executable, *KEELFS, "backup", "restore", cluster.store_url, *options)
     start_and_join(plan, cluster.nodes, cluster.connect)
-    groups.await_nodes(cluster.admin, _PATIENCE_S, lambda text: None)
+    groups.await_nodes(cluster.admin, _TIMEOUT_S, lambda text: None)
 
 
 def wipe(cluster: Cluster, name: str) -> None:

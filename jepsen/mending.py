@@ -1,4 +1,4 @@
-"""Ends every fault of the cluster under test, whatever it was."""
+"""Heals all faults of the cluster under test."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from jepsen.node import held_down
 from keelfs.base.errors import ClientError
 
 
-def mend(cluster: Cluster) -> None:
-    """Make everything work again. Raises HarnessError, ClientError."""
+def heal(cluster: Cluster) -> None:
+    """Undo every kind of fault, and restart all processes that are down. Raises HarnessError, ClientError."""
     cluster.lab.heal()
     for clock in cluster.clocks.values():
         clock.set(0.0, 1.0)
     if cluster.store is not None:
-        cluster.store.trouble("")
-    were_full = _mend_disks(cluster)
+        cluster.store.set_fault("")
+    had_full_disk = _heal_disks(cluster)
     for group in cluster.raft_groups:
         held_down(cluster.home, group).unlink(missing_ok=True)
     for program in (*cluster.nodes.values(), *cluster.mounts.values()):
-        program.tell(signal.SIGCONT)
+        program.send_signal(signal.SIGCONT)
     if membership.is_lost(cluster):
         membership.rebuild(cluster)
     cluster.start_nodes([name for name, program in cluster.nodes.items() if not program.runs])
@@ -30,12 +30,12 @@ def mend(cluster: Cluster) -> None:
         wait_for(functools.partial(_all_answer, cluster, group), f"the servers of Raft group {group}")
     membership.restore(cluster)
     if cluster.mirror is not None:
-        cluster.mirror.program.tell(signal.SIGCONT)
+        cluster.mirror.program.send_signal(signal.SIGCONT)
         if not cluster.mirror.program.runs:
             cluster.mirror.program.start()
     if cluster.group is not None:
-        cluster.group.mend()
-    if were_full:
+        cluster.group.heal()
+    if had_full_disk:
         cluster.await_health()  # a node checks its free space only once a second
     for client, program in cluster.mounts.items():
         if not program.runs:
@@ -49,14 +49,14 @@ def _all_answer(cluster: Cluster, group: int) -> bool:
         return False
 
 
-def _mend_disks(cluster: Cluster) -> bool:
-    """Make room, and check each disk that has failed, which needs its node to be down. Returns whether one was full."""
-    were_full = [disk for disk in cluster.disks.values() if disk.full]
+def _heal_disks(cluster: Cluster) -> bool:
+    """Thaw and free all disks, and remount the failed ones after killing their nodes. Return whether any disk was full."""
+    full_disks = [disk for disk in cluster.disks.values() if disk.full]
     for name, disk in cluster.disks.items():
         disk.thaw()
         if disk.read_only:
             cluster.programs[name].kill()
             disk.remount()
-    for disk in were_full:
+    for disk in full_disks:
         disk.empty()
-    return bool(were_full)
+    return bool(full_disks)

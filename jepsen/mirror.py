@@ -14,7 +14,7 @@ from keelfs.tls.certificates import make_node
 
 
 class Mirror:
-    """`place`: its name, which is its host's, and addresses."""
+    """A single-node mirror. `place` has its addresses and its name, which is also its host's name."""
 
     def __init__(self, home: Path, lab: Lab, source: LocalPlan, place: LocalNode, module: Sequence[str]) -> None:
         self._data = home / "mirror"
@@ -23,11 +23,11 @@ class Mirror:
         self._place = place
         self.name = place.name
         self.url = f"keel://{place.listen}/{VOLUME}"
-        words = ["server", "--data", self._data]
-        self.program = Program(words, home / f"{place.name}.log", prefix=lab.prefix(place.name), module=module)
+        arguments = ["server", "--data", self._data]
+        self.program = Program(arguments, home / f"{place.name}.log", prefix=lab.prefix(place.name), module=module)
 
     def start(self) -> None:
-        """A copy of what the source has, which follows it from now on. Raises LabError, ProgramError."""
+        """Create the mirror from the source's current state, and start it. Raises LabError, ProgramError."""
         certs = self._data.with_name("mirror-certs")
         shutil.copytree(self._source.certs, certs)
         make_node(certs, self.name, [self._lab.address[self.name], "127.0.0.1"])

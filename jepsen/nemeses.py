@@ -1,6 +1,6 @@
-"""What breaks a cluster: which faults, how long, how many at once. The faults themselves are in `faults`.
+"""The nemeses: which faults each injects, for how long, and how many at once. The faults themselves are in `faults`.
 
-Which node and how long is drawn from the run's seed; the moments are the machine's, so a seed repeats the faults and not the
+The run's seed determines targets and durations, but timing depends on the machine. So a seed reproduces the faults, but not the
 history.
 """
 
@@ -12,29 +12,30 @@ from typing import Final
 
 from jepsen.equipment import Equipment
 from jepsen.faults import absences, clocks, disasters, disks, groups, members, mirrors, networks, nodes, raft_groups, stores
-from jepsen.faults.fault import Begin
+from jepsen.faults.fault import Injector
 
-_NOTHING: Final = Equipment()
-_DEATHS: Final = Equipment(session_ttl_s=20)
+_NO_EQUIPMENT: Final = Equipment()
+_SHORT_SESSIONS: Final = Equipment(session_ttl_s=20)
 
 
 @dataclass(frozen=True, slots=True)
 class Nemesis:
-    """`faults`: one of them at a time, or up to `at_once` of them together. Each lasts between `lasts_s`.
+    """A schedule of faults. Each round injects up to `at_once` of `faults`, for a duration in the range `lasts_s`.
 
-    `spares_programs`: whatever it does, no program on a mount may see an error, but those that it `tells`.
-    `delay_max_s`: no operation may take longer. `keeps_moving`: volumes move all the time, beside the faults.
-    `quiet_s`: the shortest and the longest time between two faults.
+    - `spares_programs`: programs on the mounts must see no errors except `allowed_errors`.
+    - `delay_max_s`: the latency limit of an operation.
+    - `keeps_moving`: volumes move between Raft groups throughout the run, in addition to the faults.
+    - `quiet_s`: the shortest and the longest pause between two rounds.
     """
 
     name: str
     what: str
-    faults: tuple[Begin, ...]
+    faults: tuple[Injector, ...]
     lasts_s: tuple[float, float] = (1.0, 4.0)
     at_once: int = 1
     spares_programs: bool = True
-    tells: tuple[str, ...] = ()
-    needs: Equipment = _NOTHING
+    allowed_errors: tuple[str, ...] = ()
+    needs: Equipment = _NO_EQUIPMENT
     delay_max_s: float = math.inf
     keeps_moving: bool = False
     quiet_s: tuple[float, float] = (1.0, 3.0)
@@ -42,7 +43,7 @@ class Nemesis:
 
 _KILLS: Final = (nodes.kill_follower, nodes.kill_leader, nodes.kill_majority, nodes.kill_all)
 _FREEZES: Final = (nodes.freeze_leader, nodes.freeze_follower)
-_CUTS: Final = (
+_PARTITIONS: Final = (
     networks.cut_leader,
     networks.cut_leader_with_client,
     networks.cut_follower,
@@ -50,23 +51,23 @@ _CUTS: Final = (
     networks.cut_link,
     networks.flapping,
 )
-_UNTIDY: Final = (networks.lose_packets, networks.delay_packets, networks.duplicate_packets)
+_PACKET_FAULTS: Final = (networks.lose_packets, networks.delay_packets, networks.duplicate_packets)
 _POWER: Final = (disks.lose_power_of_one, disks.lose_power_of_majority, disks.lose_power_of_all)
 _STALLS: Final = (disks.stall_leader_disk, disks.stall_disks)
-_FAILS: Final = (disks.fail_leader_disk, disks.fail_follower_disk)
+_DISK_FAILURES: Final = (disks.fail_leader_disk, disks.fail_follower_disk)
 _CLOCKS: Final = (clocks.jump_clocks, clocks.drift_clocks)
 _STORE: Final = (stores.store_refuses, stores.store_is_late, stores.store_stalls, stores.store_breaks_off)
 _MIXED: Final = (
     *_KILLS,
     nodes.restart_leader,
     *_FREEZES,
-    *_CUTS,
-    *_UNTIDY,
+    *_PARTITIONS,
+    *_PACKET_FAULTS,
     networks.deafen_client,
     networks.cut_client,
     *_POWER,
     *_STALLS,
-    *_FAILS,
+    *_DISK_FAILURES,
     *_CLOCKS,
 )
 _DISKS: Final = Equipment(disks=True)
@@ -79,58 +80,72 @@ _GROUP: Final = (
     groups.liar,
     groups.trickler,
 )
-#: A read may wait 2 s for each of two silent members. The rest is for a busy machine. A freeze lasts longer.
+#: A read may wait 2 s for each of two unresponsive members, plus a margin for a busy machine. Freezes last longer than this, so
+#: a read that waits for the end of one is detected.
 _GROUP_DELAY_S: Final = 7.0
 _FREEZE_S: Final = (8.0, 10.0)
 
 
-def _of_group(name: str, what: str, *faults: Begin, lasts_s: tuple[float, float] = (2.0, 5.0), key: bool = False) -> Nemesis:
-    return Nemesis(name, what, faults, lasts_s, needs=Equipment(group=True, key=key), delay_max_s=_GROUP_DELAY_S)
+def _cache_group_nemesis(
+    name: str, description: str, *faults: Injector, lasts_s: tuple[float, float] = (2.0, 5.0), key: bool = False
+) -> Nemesis:
+    return Nemesis(name, description, faults, lasts_s, needs=Equipment(group=True, key=key), delay_max_s=_GROUP_DELAY_S)
 
 
 _ALL: Final = (
     Nemesis("none", "nothing fails", ()),
-    Nemesis("kill-leader", "SIGKILL to the node that leads", (nodes.kill_leader,)),
+    Nemesis("kill-leader", "SIGKILL to the leader", (nodes.kill_leader,)),
     Nemesis("kill-any", "SIGKILL to a follower, the leader, a majority or all nodes", _KILLS),
     Nemesis("kill-all", "SIGKILL to all nodes at once", (nodes.kill_all,)),
     Nemesis("restart", "SIGTERM to the leader, or to all, one after the other", (nodes.restart_leader, nodes.restart_all)),
     Nemesis("freeze", "SIGSTOP to the leader or a follower, SIGCONT later", _FREEZES),
-    Nemesis("cut-leader", "the leader loses the other nodes, with or without a client on its side", _CUTS[:2], (3.0, 12.0)),
     Nemesis(
-        "partition", "the leader or a follower is cut off: wholly, in one direction, from one node, again and again", _CUTS
+        "cut-leader",
+        "the leader is partitioned from the other nodes, with or without a client on its side",
+        _PARTITIONS[:2],
+        (3.0, 12.0),
     ),
-    Nemesis("loss", "2 to 20 % of all packets vanish", (networks.lose_packets,), (3.0, 6.0)),
-    Nemesis("late", "packets arrive up to 0.2 s late and overtake each other, or arrive twice", _UNTIDY[1:], (3.0, 6.0)),
-    Nemesis("deaf-client", "answers to a client are lost, then its connection", (networks.deafen_client,), (0.2, 3.0)),
-    Nemesis("abort-client", "a client's connections end, and it makes no new ones", (networks.abort_client,), (0.2, 2.0)),
-    Nemesis("cut-client", "a client reaches no node", (networks.cut_client,), (3.0, 8.0)),
-    Nemesis("kill-client", "SIGKILL to a mount", (networks.kill_client,), spares_programs=False, needs=_DEATHS),
+    Nemesis(
+        "partition",
+        "the leader or a follower is partitioned: completely, in one direction, from one node, or intermittently",
+        _PARTITIONS,
+    ),
+    Nemesis("loss", "2 to 20 % of all packets are dropped", (networks.lose_packets,), (3.0, 6.0)),
+    Nemesis("late", "packets are delayed by up to 0.2 s and reordered, or duplicated", _PACKET_FAULTS[1:], (3.0, 6.0)),
+    Nemesis(
+        "deaf-client", "replies to a client are dropped, then its connection is reset", (networks.deafen_client,), (0.2, 3.0)
+    ),
+    Nemesis(
+        "abort-client", "a client's connections are aborted, and it cannot reconnect", (networks.abort_client,), (0.2, 2.0)
+    ),
+    Nemesis("cut-client", "a client is partitioned from all nodes", (networks.cut_client,), (3.0, 8.0)),
+    Nemesis("kill-client", "SIGKILL to a mount", (networks.kill_client,), spares_programs=False, needs=_SHORT_SESSIONS),
     Nemesis(
         "away",
-        "a mount is cut off or frozen for longer than its session lasts",
+        "a mount is partitioned or paused until its session expires",
         (absences.cut_mount_for_long, absences.freeze_mount_for_long),
         (12.0, 16.0),
         needs=Equipment(session_ttl_s=8, expiry=True),
     ),
-    Nemesis("power", "one node, a majority or all lose power: what was not synced is gone, or torn", _POWER, needs=_DISKS),
+    Nemesis("power", "one node, a majority or all lose power: unsynced writes are lost or torn", _POWER, needs=_DISKS),
     Nemesis(
         "slow-disk",
-        "the disks of the leader or a majority stand still for up to a second, again and again, or one disk hangs",
+        "the disks of the leader or a majority repeatedly stall for up to a second, or one disk hangs",
         (*_STALLS, disks.hang_leader_disk, disks.hang_follower_disk),
         needs=_DISKS,
     ),
-    Nemesis("failed-disk", "a node's disk fails and is read-only", _FAILS, needs=_DISKS),
+    Nemesis("failed-disk", "a node's disk fails and is read-only", _DISK_FAILURES, needs=_DISKS),
     Nemesis(
         "full-disk",
         "the disks of the leader, a follower or all nodes are full, or nearly",
         (disks.fill_leader, disks.fill_follower, disks.fill_all),
         (2.0, 5.0),
-        tells=("ENOSPC",),
+        allowed_errors=("ENOSPC",),
         needs=_DISKS,
     ),
     Nemesis(
         "bit-flip",
-        "a bit changes in a follower's log or database: it is found out, and replaced",
+        "a bit flips in a follower's log or database: the damage is detected, and the node replaced",
         (disks.flip_log, disks.flip_state),
         (0.1, 1.0),
     ),
@@ -145,7 +160,7 @@ _ALL: Final = (
         "clock-days",
         "the leader's clock jumps by days, ahead or back, or a node with such a clock is elected",
         (clocks.set_leader_days_ahead, clocks.set_leader_days_back, clocks.elect_node_days_off),
-        (11.0, 13.0),  # the leader looks at the trash every 10 s
+        (11.0, 13.0),  # the leader checks the trash every 10 s
         needs=Equipment(clocks=True),
     ),
     Nemesis(
@@ -156,27 +171,29 @@ _ALL: Final = (
     ),
     Nemesis(
         "mirror",
-        "a mirror dies, stands still, or does not reach its source",
+        "a mirror is killed, paused, or partitioned from its source",
         (mirrors.kill_mirror, mirrors.freeze_mirror, mirrors.cut_mirror),
         needs=Equipment(mirror=True),
     ),
     Nemesis(
         "store",
-        "the S3 server refuses, is slow, does not answer, or breaks connections",
+        "the S3 server returns errors, is slow, hangs, or drops connections",
         _STORE,
         (2.0, 8.0),
         needs=Equipment(store=True),
     ),
-    _of_group("group-kill", "SIGKILL to members of a cache group", groups.kill_members),
-    _of_group("group-freeze", "SIGSTOP to members of a cache group", groups.freeze_members, lasts_s=_FREEZE_S),
-    _of_group("group-full", "the disks of members are full", groups.fill_members),
-    _of_group("group-flip", "bits change in every block of a member", groups.flip_cached_bits),
-    _of_group("group-impostor", "a stranger at a member's address forges blocks", groups.impostor),
-    _of_group("group-liar", "a member forges blocks, with valid checksums", groups.liar),
-    _of_group("group-trickle", "a member sends its answers byte by byte", groups.trickler, lasts_s=_FREEZE_S),
-    _of_group("group-old-key", "the volume gets a new key, and a member keeps the old one", groups.old_key, key=True),
-    _of_group("group", "each fault of members, on a plain volume", *_GROUP),
-    _of_group("group-encrypted", "each fault of members, on an encrypted volume", *_GROUP, groups.old_key, key=True),
+    _cache_group_nemesis("group-kill", "SIGKILL to members of a cache group", groups.kill_members),
+    _cache_group_nemesis("group-freeze", "SIGSTOP to members of a cache group", groups.freeze_members, lasts_s=_FREEZE_S),
+    _cache_group_nemesis("group-full", "the disks of members are full", groups.fill_members),
+    _cache_group_nemesis("group-flip", "bits flip in every block of a member", groups.flip_cached_bits),
+    _cache_group_nemesis("group-impostor", "an impostor at a member's address forges blocks", groups.impostor),
+    _cache_group_nemesis("group-liar", "a member forges blocks, with valid checksums", groups.liar),
+    _cache_group_nemesis("group-trickle", "a member sends its answers byte by byte", groups.trickler, lasts_s=_FREEZE_S),
+    _cache_group_nemesis(
+        "group-old-key", "the volume gets a new key, and a member keeps the old one", groups.old_key, key=True
+    ),
+    _cache_group_nemesis("group", "each fault of members, on a plain volume", *_GROUP),
+    _cache_group_nemesis("group-encrypted", "each fault of members, on an encrypted volume", *_GROUP, groups.old_key, key=True),
     Nemesis(
         "move",
         "a volume moves to another Raft group; at times the move is aborted, or the source's or target's leader is killed",
@@ -191,7 +208,7 @@ _ALL: Final = (
     ),
     Nemesis(
         "lose-group",
-        "one Raft group is dead, or stands still, on all nodes: the volumes of the others keep working",
+        "one Raft group is killed or paused on all nodes: the volumes of the others keep working",
         (raft_groups.kill_group, raft_groups.freeze_group),
         (12.0, 15.0),  # longer than a lease, and than judge.SPARED_GAP_S
         needs=Equipment(raft_groups=True),
@@ -203,7 +220,7 @@ _ALL: Final = (
         (0.1, 1.0),
         spares_programs=False,
         needs=Equipment(restores=True),
-        quiet_s=(13.0, 17.0),  # longer than what a restore may lose
+        quiet_s=(13.0, 17.0),  # longer than the period that a restore may lose
     ),
     Nemesis(
         "mixed",
@@ -215,7 +232,7 @@ _ALL: Final = (
     ),
     Nemesis(
         "mixed-store",
-        "the same, and the S3 server",
+        "the faults of `mixed` and of `store`",
         (*_MIXED, *_STORE),
         (1.0, 5.0),
         at_once=3,

@@ -1,13 +1,14 @@
-"""A network of our own: every node of a cluster, and every client, in a network namespace of its own, joined by a bridge in
-one more. The addresses exist in these namespaces only; nothing of this reaches another network.
+"""The lab: an isolated network in which every node and every client has its own network namespace.
 
-    keelnet-<pid>-<n>-hub          the bridge; 10.213.0.254. From here the nodes are looked at
-    keelnet-<pid>-<n>-n1 ..        a node each; 10.213.0.1 ..
+A bridge in one more namespace, the hub, connects them. No traffic leaves these namespaces.
+
+    keelnet-<pid>-<n>-hub          the bridge; 10.213.0.254. The harness calls the nodes from here
+    keelnet-<pid>-<n>-n1 ..        one node each; 10.213.0.1 ..
     keelnet-<pid>-<n>-client ..    mounts; 10.213.0.100 ..
 
-Faults are made where a packet arrives: what is cut vanishes on the way, and no sender is told. The hub is never cut off.
+Partitions drop packets at the receiver, so the sender gets no error. The hub is never partitioned.
 
-The names say which process made them. A lab that begins removes what dead processes have left, with whatever still runs there.
+Each name contains its creator's process ID. A new lab removes the namespaces of dead creators, and kills the processes in them.
 """
 
 from __future__ import annotations
@@ -40,79 +41,79 @@ _COMMAND_S: Final = 60.0
 
 
 class LabError(HarnessError):
-    """A command that makes or breaks networks failed; with what it said."""
+    """A command in the lab failed. The message includes its error output."""
 
 
-def run(*words: object) -> str:
-    """A command that must succeed; what it said."""
-    done = subprocess.run([str(word) for word in words], capture_output=True, text=True, check=False, timeout=_COMMAND_S)
-    if done.returncode:
-        raise LabError(f"{' '.join(map(str, words))}: {done.stderr}")
-    return done.stdout
+def run(*command: object) -> str:
+    """Run a command and return its output. Raises LabError if it fails."""
+    process = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False, timeout=_COMMAND_S)
+    if process.returncode:
+        raise LabError(f"{' '.join(map(str, command))}: {process.stderr}")
+    return process.stdout
 
 
-def _chance(share: float) -> list[str]:
-    return ["-m", "statistic", "--mode", "random", "--probability", str(share)]
+def _random_match(probability: float) -> list[str]:
+    return ["-m", "statistic", "--mode", "random", "--probability", str(probability)]
 
 
 def caught(saved: str) -> int:
-    """How many packets the rules have caught, by what `iptables-save -c` prints; the rules that let pass do not count."""
+    """Count the packets that matched a rule other than ACCEPT, given the output of `iptables-save -c`."""
     return sum(int(count) for count, target in re.findall(r"^\[(\d+):.* -j (\w+)", saved, re.MULTILINE) if target != "ACCEPT")
 
 
 def enter(namespace: int) -> None:
-    """The calling thread's sockets are of the network that this descriptor means, from now on."""
+    """Move the calling thread into the network namespace with this file descriptor."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.setns(namespace, _CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")
 
 
 def why_not() -> str:
-    """Why there can be no lab here; "" when there can."""
+    """Return the reason why this machine cannot run a lab, or "" if it can."""
     missing = [command for command in ("ip", "iptables", "nsenter") if shutil.which(command) is None]
     if missing:
         return f"needs {', '.join(missing)} (.ci/setup dev installs them)"
     name = f"{PREFIX}-{os.getpid()}-probe"
-    made = subprocess.run(["ip", "netns", "add", name], capture_output=True, text=True, check=False)
-    if made.returncode:
-        return f"needs network namespaces: {made.stderr.strip()}"
+    creation = subprocess.run(["ip", "netns", "add", name], capture_output=True, text=True, check=False)
+    if creation.returncode:
+        return f"needs network namespaces: {creation.stderr.strip()}"
     try:
-        for trial in (
+        for command in (
             ["ip", "-n", name, "link", "add", "br0", "type", "bridge"],
             ["ip", "-n", name, "link", "add", "v0", "type", "veth", "peer", "name", "v1"],
-            ["ip", "netns", "exec", name, "iptables", "-w", "-A", "INPUT", *_chance(0.5), "-j", "DROP"],
+            ["ip", "netns", "exec", name, "iptables", "-w", "-A", "INPUT", *_random_match(0.5), "-j", "DROP"],
         ):
-            tried = subprocess.run(trial, capture_output=True, text=True, check=False)
-            if tried.returncode:
-                return f"needs bridges, veth and iptables in a network namespace: {tried.stderr.strip()}"
+            probe = subprocess.run(command, capture_output=True, text=True, check=False)
+            if probe.returncode:
+                return f"needs bridges, veth and iptables in a network namespace: {probe.stderr.strip()}"
     finally:
         subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
     return ""
 
 
 def sweep() -> None:
-    """Remove the labs of processes that are no more."""
+    """Remove the labs of processes that no longer exist."""
     for name, owner in _labs():
         if not os.path.exists(f"/proc/{owner}"):
             _remove(name)
 
 
-def remove_of(owner: int) -> None:
-    """The labs of one process, which is dead or about to end."""
+def remove_owned_by(owner: int) -> None:
+    """Remove the labs of the process `owner`, which is dead or about to exit."""
     for name, pid in _labs():
         if pid == owner:
             _remove(name)
 
 
 def _labs() -> list[tuple[str, int]]:
-    """Every namespace of a lab, and whose it is."""
+    """Return (namespace, creator's process ID) for the namespaces of all labs."""
     names = (line.split()[0] for line in run("ip", "netns", "list").splitlines() if line)
-    found = (re.fullmatch(rf"{PREFIX}-(\d+)-.*", name) for name in names)
-    return [(match[0], int(match[1])) for match in found if match is not None]
+    matches = (re.fullmatch(rf"{PREFIX}-(\d+)-.*", name) for name in names)
+    return [(match[0], int(match[1])) for match in matches if match is not None]
 
 
 def _remove(namespace: str) -> None:
-    """A namespace, and whatever runs in it: only a lab starts anything there."""
+    """Delete a namespace and kill its processes. This is safe, because only a lab starts processes there."""
     pids = subprocess.run(["ip", "netns", "pids", namespace], capture_output=True, text=True, check=False).stdout
     for pid in pids.split():
         if int(pid) != os.getpid():
@@ -122,7 +123,7 @@ def _remove(namespace: str) -> None:
 
 
 class Lab:
-    """Hosts by their names, with one address each."""
+    """A network of named hosts, each with its own namespace and address."""
 
     def __init__(self, nodes: Sequence[str], clients: Sequence[str] = (CLIENT,)) -> None:
         self._base = f"{PREFIX}-{os.getpid()}-{next(_NUMBERS)}-"
@@ -134,15 +135,15 @@ class Lab:
         return f"{self._base}{host}"
 
     def file(self, host: str) -> str:
-        """Of its network namespace."""
+        """Return the path of a host's network namespace."""
         return f"/run/netns/{self.namespace(host)}"
 
     def prefix(self, host: str) -> tuple[str, ...]:
-        """In front of a command that is to run there. (`ip netns exec` would hide its mounts from everybody else.)"""
+        """Return the prefix that runs a command on `host`. Unlike `ip netns exec`, it leaves the command's mounts visible."""
         return ("nsenter", f"--net={self.file(host)}", "--")
 
     def enter(self) -> None:
-        """The calling thread's sockets are the hub's from now on."""
+        """Move the calling thread into the hub's network namespace."""
         with open(self.file("hub"), "rb") as file:
             enter(file.fileno())
 
@@ -165,41 +166,41 @@ class Lab:
         run("ip", "-n", hub, "addr", "add", f"{_NET}{_HUB}/24", "dev", "br0")
         run("ip", "-n", hub, "link", "set", "br0", "up")
         for host, address in self.address.items():
-            own = self.namespace(host)
-            run("ip", "netns", "add", own)
-            run("ip", "link", "add", "eth0", "netns", own, "type", "veth", "peer", "name", host, "netns", hub)
+            namespace = self.namespace(host)
+            run("ip", "netns", "add", namespace)
+            run("ip", "link", "add", "eth0", "netns", namespace, "type", "veth", "peer", "name", host, "netns", hub)
             run("ip", "-n", hub, "link", "set", host, "master", "br0", "up")
-            run("ip", "-n", own, "addr", "add", f"{address}/24", "dev", "eth0")
-            run("ip", "-n", own, "link", "set", "eth0", "up")
-            run("ip", "-n", own, "link", "set", "lo", "up")
+            run("ip", "-n", namespace, "addr", "add", f"{address}/24", "dev", "eth0")
+            run("ip", "-n", namespace, "link", "set", "eth0", "up")
+            run("ip", "-n", namespace, "link", "set", "lo", "up")
 
     def remove(self) -> None:
-        self._deliver()
+        self._stop_delaying()
         for host in (*self.address, "hub"):
             _remove(self.namespace(host))
 
     # faults
 
     def sever(self, source: str, target: str) -> None:
-        """Nothing from `source` arrives at `target`; the other direction works."""
+        """Drop all packets from `source` to `target`, but not in the other direction."""
         self._filter(target, "-A", "INPUT", "-s", self.address[source], "-j", "DROP")
 
-    def cut(self, one: str, others: Iterable[str]) -> None:
-        """Nothing passes between `one` and any of the others."""
+    def cut(self, host: str, others: Iterable[str]) -> None:
+        """Partition `host` from `others`, in both directions."""
         for other in others:
-            self.sever(one, other)
-            self.sever(other, one)
+            self.sever(host, other)
+            self.sever(other, host)
 
-    def lose(self, share: float) -> None:
-        """This share of all packets of all hosts vanishes."""
+    def lose(self, fraction: float) -> None:
+        """Drop this fraction of all packets."""
         for host in self.address:
-            self._filter(host, "-A", "INPUT", *_chance(share), "-j", "DROP")
+            self._filter(host, "-A", "INPUT", *_random_match(fraction), "-j", "DROP")
 
     def delay(self, longest_s: float, rng: random.Random) -> None:
-        """Every packet of TCP arrives later, by up to so much, each by another time."""
-        self._deliver()
-        with ThreadPoolExecutor(1) as elsewhere:  # whose thread ends in another network, and with this block
-            queues = [elsewhere.submit(self._queue, host).result() for host in self.address]
+        """Delay each TCP packet by a random time of up to `longest_s`."""
+        self._stop_delaying()
+        with ThreadPoolExecutor(1) as pool:  # a temporary thread, because `_queue` changes its thread's namespace
+            queues = [pool.submit(self._queue, host).result() for host in self.address]
         self._late = LatePackets(queues, longest_s, rng)
         for host in self.address:
             self._filter(host, "-A", "INPUT", "-p", "tcp", "-j", "NFQUEUE", "--queue-num", QUEUE, "--queue-bypass")
@@ -209,40 +210,40 @@ class Lab:
             enter(file.fileno())
         return open_queue()
 
-    def _deliver(self) -> None:
+    def _stop_delaying(self) -> None:
         late, self._late = self._late, None
         if late is not None:
             late.end()
 
-    def duplicate(self, share: float) -> None:
-        """This share of all packets arrives twice."""
+    def duplicate(self, fraction: float) -> None:
+        """Duplicate this fraction of all packets."""
         for source in self.address:
             for target, address in self.address.items():
                 if target != source:
-                    rule = ("-A", "POSTROUTING", "-d", address, *_chance(share), "-j", "TEE", "--gateway", address)
+                    rule = ("-A", "POSTROUTING", "-d", address, *_random_match(fraction), "-j", "TEE", "--gateway", address)
                     self._filter(source, "-t", "mangle", *rule)
 
     def caught(self) -> int:
-        """How many packets were dropped, refused, held back or doubled since the last `heal`."""
+        """Count the packets that were dropped, rejected, delayed or duplicated since the last `heal`."""
         return sum(caught(run(*self.prefix(host), "iptables-save", "-c")) for host in self.address)
 
     def reset(self, host: str) -> None:
-        """Every connection of this host breaks with its next packet, and no new one is made."""
+        """Reset each of the host's connections at its next packet, and reject new connections."""
         self._filter(host, "-I", "INPUT", "-p", "tcp", "--tcp-flags", "RST", "RST", "-j", "ACCEPT")
         self._filter(
             host, "-A", "OUTPUT", "-p", "tcp", "!", "-d", self.address[host], "-j", "REJECT", "--reject-with", "tcp-reset"
         )
 
     def abort(self, host: str) -> int:
-        """End every connection of this host; the other ends are told. How many there were."""
+        """Abort all of the host's connections, notifying their peers. Return their number."""
         return len(run(*self.prefix(host), "ss", "-K", "-H", "-t", "-n", "state", "established").splitlines())
 
     def heal(self) -> None:
-        """Everything arrives again."""
+        """Remove all network faults."""
         for host in self.address:
             self._filter(host, "-F")
             self._filter(host, "-t", "mangle", "-F")
-        self._deliver()  # last: what the rules hand over before they are gone has to be let go
+        self._stop_delaying()  # last, because the rules keep queuing packets until they are removed
 
-    def _filter(self, host: str, *words: object) -> None:
-        run(*self.prefix(host), "iptables", "-w", *words)
+    def _filter(self, host: str, *arguments: object) -> None:
+        run(*self.prefix(host), "iptables", "-w", *arguments)

@@ -1,8 +1,8 @@
-"""The object store as a server that can be ill: moto's S3, and in front of it what the harness wants to go wrong.
+"""An S3 server with fault injection: moto behind a WSGI middleware. It runs on a host of the lab:
 
-    python -m jepsen.object_server --address A --port P --trouble FILE     a process on a host of the lab
+    python -m jepsen.object_server --address A --port P --trouble FILE
 
-FILE names the trouble, and is empty when there is none; beside it, FILE.met has a byte for each request that met it.
+FILE contains the name of the current fault, or is empty. FILE.met grows by one byte for each affected request.
 """
 
 from __future__ import annotations
@@ -30,67 +30,67 @@ PORT: Final = 9000
 _BUCKET: Final = "lab"
 _CREDENTIALS: Final = {"AWS_ACCESS_KEY_ID": "lab", "AWS_SECRET_ACCESS_KEY": "lab", "AWS_EC2_METADATA_DISABLED": "true"}
 _LATE_S: Final = 1.5
-_LOOK_S: Final = 0.05
+_POLL_S: Final = 0.05
 _SLOW_DOWN: Final = b"<Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>"
 
 
 class ObjectServer:
-    """The harness's end. `url`: of the store, for a volume."""
+    """The harness's handle on the server process. `url` is the store's URL for a volume."""
 
     def __init__(self, home: Path, prefix: Sequence[str], address: str) -> None:
-        # Of this process, and of all that it starts from now on.
+        # All processes that are started later inherit these credentials.
         os.environ.update(_CREDENTIALS)
-        self._trouble = home / "trouble"
-        self._trouble.touch()
-        self._met = home / "trouble.met"
-        self._met.touch()
-        self._at = f"http://{address}:{PORT}"
-        self.url = f"s3://{_BUCKET}?endpoint={self._at}"
-        words = ["--address", address, "--port", PORT, "--trouble", self._trouble]
-        self._program = Program(words, home / "store.log", prefix=prefix, module=("-m", "jepsen.object_server"))
+        self._fault_file = home / "trouble"
+        self._fault_file.touch()
+        self._counter_file = home / "trouble.met"
+        self._counter_file.touch()
+        self._endpoint = f"http://{address}:{PORT}"
+        self.url = f"s3://{_BUCKET}?endpoint={self._endpoint}"
+        arguments = ["--address", address, "--port", PORT, "--trouble", self._fault_file]
+        self._program = Program(arguments, home / "store.log", prefix=prefix, module=("-m", "jepsen.object_server"))
 
     def start(self) -> None:
-        """With an empty bucket. Raises ProgramError, OSError."""
+        """Start the server and create an empty bucket. Raises ProgramError, OSError."""
         self._program.start()
-        with urllib.request.urlopen(urllib.request.Request(f"{self._at}/{_BUCKET}", method="PUT"), timeout=60):
+        with urllib.request.urlopen(urllib.request.Request(f"{self._endpoint}/{_BUCKET}", method="PUT"), timeout=60):
             pass
 
     def stop(self) -> None:
         self._program.kill()
 
-    def trouble(self, kind: str) -> None:
-        """From now on; "" ends it."""
-        beside = self._trouble.with_suffix(".new")
-        beside.write_text(kind)
-        beside.rename(self._trouble)
+    def set_fault(self, kind: str) -> None:
+        """Inject this kind of fault from now on, or none if `kind` is ""."""
+        temporary = self._fault_file.with_suffix(".new")
+        temporary.write_text(kind)
+        temporary.rename(self._fault_file)
 
     @property
-    def met(self) -> int:
-        """How many requests have met trouble so far."""
-        return self._met.stat().st_size
+    def affected_requests(self) -> int:
+        """The number of requests that faults have affected so far."""
+        return self._counter_file.stat().st_size
 
 
-class Troubled:
-    """moto's application behind the trouble."""
+class FaultInjector:
+    """WSGI middleware that injects the fault named in `fault_file`."""
 
-    def __init__(self, app: App, trouble: Path) -> None:
+    def __init__(self, app: App, fault_file: Path) -> None:
         self._app = app
-        self._file = trouble
-        self._met = os.open(trouble.with_suffix(".met"), os.O_WRONLY | os.O_APPEND)
+        self._file = fault_file
+        self._counter_file = os.open(fault_file.with_suffix(".met"), os.O_WRONLY | os.O_APPEND)
         self._rng = random.Random()
 
     def __call__(self, environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         kind = self._file.read_text()
         if not kind or (kind in (ERRORS, BROKEN) and self._rng.random() < 0.5):
             return self._app(environ, start_response)
-        os.write(self._met, b".")
+        os.write(self._counter_file, b".")
         if kind == LATE:
             time.sleep(self._rng.random() * _LATE_S)
         while kind == STALLS and self._file.read_text() == STALLS:
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         if kind not in (ERRORS, BROKEN):
             return self._app(environ, start_response)
-        if self._rng.random() < 0.5:  # it is done, and nobody is told
+        if self._rng.random() < 0.5:  # execute the request, but discard its response
             b"".join(self._app(environ, lambda *_: None))
         if kind == BROKEN:
             environ["werkzeug.socket"].shutdown(socket.SHUT_RDWR)
@@ -108,7 +108,7 @@ def main() -> None:
     parser.add_argument("--trouble", type=Path, required=True)
     parser.add_argument("--ready-fd", type=int, required=True)
     options = parser.parse_args()
-    app = Troubled(DomainDispatcherApplication(create_backend_app), options.trouble)
+    app = FaultInjector(DomainDispatcherApplication(create_backend_app), options.trouble)
     server = make_server(options.address, options.port, app, threaded=True)
     os.write(options.ready_fd, b"ready\n")
     os.close(options.ready_fd)

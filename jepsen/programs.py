@@ -21,18 +21,21 @@ _SHOWN_CHARS: Final = 2000
 
 
 class ProgramError(HarnessError):
-    """It did not start, or does not end."""
+    """A program failed to start or to exit."""
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether the process exists, and stands still."""
+    """Return whether the process exists and is paused by a signal."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
     return False
 
 
 class Program:
-    """`prefix`: words in front, of a program that ends by running the rest in its place. `module`: what Python runs."""
+    """A `keelfs` process that can be restarted.
+
+    `prefix` is a wrapper command that execs the rest, such as nsenter. `module` has the arguments that select what Python runs.
+    """
 
     def __init__(
         self,
@@ -56,17 +59,17 @@ class Program:
 
     @property
     def pid(self) -> int:
-        """Of the last one that was started."""
+        """The ID of the most recently started process."""
         assert self._child is not None
         return self._child.pid
 
     @property
     def stopped(self) -> bool:
-        """Whether it stands still (SIGSTOP)."""
+        """Whether the process is paused by SIGSTOP."""
         return self.runs and is_stopped(self.pid)
 
     def start(self) -> None:
-        """Ready on return. Raises ProgramError with the end of its log."""
+        """Start the process and wait until it is ready. Raises ProgramError with the tail of its log."""
         read_end, write_end = os.pipe()
         with open(self.log, "ab") as log:
             self._child = self._launch([*self.arguments, "--ready-fd", str(write_end)], log.fileno(), write_end)
@@ -74,12 +77,12 @@ class Program:
         with os.fdopen(read_end, "rb") as pipe:
             answer = pipe.read()
         if answer != _READY:
-            self.wait()  # it has said why, and ends
-            said = self.log.read_text(errors="replace")[-_SHOWN_CHARS:]
-            raise ProgramError(f"{self}: {answer.decode(errors='replace')}; {self.log}: {said}")
+            self.wait()  # it has reported its error, and is about to exit
+            log_tail = self.log.read_text(errors="replace")[-_SHOWN_CHARS:]
+            raise ProgramError(f"{self}: {answer.decode(errors='replace')}; {self.log}: {log_tail}")
 
     def _launch(self, arguments: Sequence[str], log: int, ready: int) -> subprocess.Popen[bytes]:
-        """A process in a session of its own that writes to `log`, and has `ready` open under the same number."""
+        """Spawn the process in a new session. It writes its output to `log`, and inherits the descriptor `ready`."""
         return subprocess.Popen(
             [*self.prefix, sys.executable, *self._module, *arguments],
             stdin=subprocess.DEVNULL,
@@ -90,29 +93,29 @@ class Program:
             start_new_session=True,
         )
 
-    def tell(self, number: signal.Signals) -> None:
-        """A signal, if it runs."""
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal to the process, if it is running."""
         if self._child is not None and self._child.poll() is None:
             self._child.send_signal(number)
 
     def kill(self) -> None:
-        """What a crash looks like to everybody else."""
-        self.tell(signal.SIGKILL)
+        """Simulate a crash: send SIGKILL, and wait for the exit."""
+        self.send_signal(signal.SIGKILL)
         self.wait()
 
     def wait(self) -> int:
-        """Until it has ended; its exit code. Raises ProgramError."""
+        """Wait for the process to exit, and return its exit code. Raises ProgramError after END_S."""
         if self._child is None:
             return 0
         try:
             return self._child.wait(END_S)
         except subprocess.TimeoutExpired as error:
-            raise ProgramError(f"{self} does not end; see {self.log}") from error
+            raise ProgramError(f"{self} did not exit; see {self.log}") from error
 
     def stop(self) -> int:
-        """Politely, and by force when that takes too long; the exit code."""
-        self.tell(signal.SIGCONT)
-        self.tell(signal.SIGTERM)
+        """Stop the process with SIGTERM, or with SIGKILL after END_S. Return its exit code."""
+        self.send_signal(signal.SIGCONT)
+        self.send_signal(signal.SIGTERM)
         with contextlib.suppress(ProgramError):
             return self.wait()
         self.kill()
@@ -123,6 +126,6 @@ class Program:
 
 
 def start_all(programs: Collection[Program]) -> None:
-    """At the same time. Raises ProgramError."""
+    """Start the programs in parallel, and wait until all are ready. Raises ProgramError."""
     with ThreadPoolExecutor(max(1, len(programs)), "start") as pool:
         list(pool.map(Program.start, programs))

@@ -1,9 +1,11 @@
-"""What all recorded runs have found, in one line of JSON each: `recorded.jsonl`, which is committed, so that runs of several
-machines add up. The summary in docs/internals/jepsen.md is made of it.
+"""The results of past runs, one line of JSON each in `recorded.jsonl`.
 
-A line is what the tables need of a run's summary.json, and the command that repeats it. `faults`: how many took effect;
-`gap_s`: the time without success around them, in the middle and at most; `p99_ms`: before, during and after them, in the
-middle, null where nothing succeeded.
+The file is committed, so that runs from several machines accumulate. The summary in docs/internals/jepsen.md is generated from
+it. A line has an excerpt of the run's summary.json, and the command that repeats the run:
+
+- `faults`: the number of faults that took effect.
+- `gap_s`: the median and the longest time without a successful operation around a fault.
+- `p99_ms`: the median p99 latency before, during and after the faults; null where nothing succeeded.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from jepsen.nemeses import NEMESES
 FILE: Final = Path(__file__).with_name("recorded.jsonl")
 BEGIN: Final = "<!-- recorded runs: begin -->"
 END: Final = "<!-- recorded runs: end -->"
-_SAME: Final = ("at", "workload", "nemesis", "defect", "seed", "seconds", "verdict")
+_COPIED_KEYS: Final = ("at", "workload", "nemesis", "defect", "seed", "seconds", "verdict")
 _P99: Final = ("p99_before_ms", "p99_during_ms", "p99_after_ms")
 
 
@@ -29,21 +31,21 @@ def line_of(summary: dict[str, Any]) -> dict[str, Any]:
     faults = summary["faults"]
     gaps = [fault["gap_s"] for fault in faults]
     return {
-        **{key: summary[key] for key in _SAME},
+        **{key: summary[key] for key in _COPIED_KEYS},
         "revision": summary["versions"]["revision"],
         "laws": sorted({violation["law"] for violation in summary["violations"]}),
         "operations": sum(summary["operations"].values()),
         "faults": len(faults),
-        "gap_s": [round(_middle(gaps) or 0.0, 1), round(max(gaps, default=0.0), 1)],
-        "p99_ms": [_rounded(_middle(fault[key] for fault in faults)) for key in _P99],
+        "gap_s": [round(_median(gaps) or 0.0, 1), round(max(gaps, default=0.0), 1)],
+        "p99_ms": [_rounded(_median(fault[key] for fault in faults)) for key in _P99],
         "command": summary["command"],
     }
 
 
-def _middle(values: Iterable[float | None]) -> float | None:
-    """The median of those that are known."""
-    known = [value for value in values if value is not None]
-    return statistics.median(known) if known else None
+def _median(values: Iterable[float | None]) -> float | None:
+    """Return the median, ignoring None. Return None if there are no numbers."""
+    numbers = [value for value in values if value is not None]
+    return statistics.median(numbers) if numbers else None
 
 
 def _rounded(value: float | None) -> int | None:
@@ -55,67 +57,71 @@ def load(file: Path = FILE) -> list[dict[str, Any]]:
 
 
 def add(results: Path, file: Path = FILE) -> list[dict[str, Any]]:
-    """Take in what is new in a folder of runs; all that there is then, the oldest first."""
-    known = {(one["at"], one["command"]): one for one in load(file)}
+    """Record the new runs in the directory `results`. Return all recorded runs, oldest first."""
+    runs_by_key = {(run["at"], run["command"]): run for run in load(file)}
     for path in sorted(results.glob("*/summary.json")):
-        one = line_of(json.loads(path.read_text()))
-        known.setdefault((one["at"], one["command"]), one)
-    found = [known[key] for key in sorted(known)]
-    file.write_text("".join(f"{json.dumps(one, separators=(',', ':'))}\n" for one in found))
-    return found
+        run = line_of(json.loads(path.read_text()))
+        runs_by_key.setdefault((run["at"], run["command"]), run)
+    all_runs = [runs_by_key[key] for key in sorted(runs_by_key)]
+    file.write_text("".join(f"{json.dumps(run, separators=(',', ':'))}\n" for run in all_runs))
+    return all_runs
 
 
-def write_table(found: Sequence[dict[str, Any]], docs: Path) -> None:
-    """Put the summary between its marks."""
+def write_table(all_runs: Sequence[dict[str, Any]], docs: Path) -> None:
+    """Replace the text between the markers BEGIN and END in `docs` with the summary."""
     text = docs.read_text()
     before, _, rest = text.partition(BEGIN)
     _, _, after = rest.partition(END)
-    docs.write_text(f"{before}{BEGIN}\n{render_summary(found)}{END}{after}")
+    docs.write_text(f"{before}{BEGIN}\n{render_summary(all_runs)}{END}{after}")
 
 
-def render_summary(found: Sequence[dict[str, Any]]) -> str:
-    """Markdown: how much was run, every run that did not pass, and how many planted defects were found."""
-    clean = [one for one in found if not one["defect"]]
-    failed = _grouped((one for one in clean if one["verdict"] != PASS), "workload", "nemesis")
-    lines = [_totals(clean), "", "| workload | nemesis | runs that did not pass |", "|---|---|---|"]
+def render_summary(all_runs: Sequence[dict[str, Any]]) -> str:
+    """Render the totals, the runs that did not pass, and the number of detected defects, as Markdown."""
+    regular_runs = [run for run in all_runs if not run["defect"]]
+    failed = _grouped((run for run in regular_runs if run["verdict"] != PASS), "workload", "nemesis")
+    lines = [_totals(regular_runs), "", "| workload | nemesis | runs that did not pass |", "|---|---|---|"]
     lines += [f"| {workload} | {nemesis} | {_result(runs)} |" for (workload, nemesis), runs in failed]
-    planted = [one["defect"] for one in found if one["defect"]]
-    caught = [one["defect"] for one in found if one["defect"] and one["verdict"] == VIOLATION]
+    planted = [run["defect"] for run in all_runs if run["defect"]]
+    caught = [run["defect"] for run in all_runs if run["defect"] and run["verdict"] == VIOLATION]
     lines += ["", f"Planted defects found: {len(set(caught))} of {len(set(planted))}, in {len(caught)} of {len(planted)} runs."]
     return "\n".join(lines) + "\n"
 
 
-def _totals(clean: Sequence[dict[str, Any]]) -> str:
-    minutes = sum(one["seconds"] for one in clean) / 60
-    operations = sum(one["operations"] for one in clean)
-    faults = sum(one["faults"] for one in clean)
-    wrong = sum(one["verdict"] != PASS for one in clean)
-    mixed = sum(one["seconds"] for one in clean if NEMESES[one["nemesis"]].at_once > 1) / 60
+def _totals(regular_runs: Sequence[dict[str, Any]]) -> str:
+    minutes = sum(run["seconds"] for run in regular_runs) / 60
+    operations = sum(run["operations"] for run in regular_runs)
+    faults = sum(run["faults"] for run in regular_runs)
+    failed = sum(run["verdict"] != PASS for run in regular_runs)
+    mixed = sum(run["seconds"] for run in regular_runs if NEMESES[run["nemesis"]].at_once > 1) / 60
     return (
-        f"{len(clean)} runs, {minutes:.0f} minutes, {mixed:.0f} of them with several faults at once; "
-        f"{operations:,} operations, {faults} faults; {wrong} {'run' if wrong == 1 else 'runs'} did not pass."
+        f"{len(regular_runs)} runs, {minutes:.0f} minutes, {mixed:.0f} of them with several faults at once; "
+        f"{operations:,} operations, {faults} faults; {failed} {'run' if failed == 1 else 'runs'} did not pass."
     )
 
 
-def render(found: Sequence[dict[str, Any]]) -> str:
-    """Markdown: how much was run, every pair of workload and nemesis, how available it was, and every defect."""
-    clean = [one for one in found if not one["defect"]]
-    lines = [_totals(clean), "", *_pairs(clean)]
+def render(all_runs: Sequence[dict[str, Any]]) -> str:
+    """Render the totals, the results per workload and nemesis, the availability and the defects, as Markdown."""
+    regular_runs = [run for run in all_runs if not run["defect"]]
+    lines = [_totals(regular_runs), "", *_pairs(regular_runs)]
     lines += ["", "| nemesis | faults | time without success, median | longest | p99 before | during | after |"]
     lines += ["|---|---|---|---|---|---|---|"]
     lines += [
-        _availability(nemesis, runs) for (nemesis,), runs in _grouped(clean, "nemesis") if any(one["faults"] for one in runs)
+        _availability(nemesis, runs)
+        for (nemesis,), runs in _grouped(regular_runs, "nemesis")
+        if any(run["faults"] for run in runs)
     ]
     lines += ["", "| planted defect | workload | nemesis | runs | found in |", "|---|---|---|---|---|"]
-    for (defect, workload, nemesis), runs in _grouped([one for one in found if one["defect"]], "defect", "workload", "nemesis"):
-        caught = sum(one["verdict"] == VIOLATION for one in runs)
+    for (defect, workload, nemesis), runs in _grouped(
+        [run for run in all_runs if run["defect"]], "defect", "workload", "nemesis"
+    ):
+        caught = sum(run["verdict"] == VIOLATION for run in runs)
         lines.append(f"| {defect} | {workload} | {nemesis} | {len(runs)} | {caught} |")
     return "\n".join(lines) + "\n"
 
 
-def _pairs(clean: Sequence[dict[str, Any]]) -> list[str]:
-    """How often each workload ran clean under each nemesis; what did not pass says so."""
-    pairs = dict(_grouped(clean, "nemesis", "workload"))
+def _pairs(regular_runs: Sequence[dict[str, Any]]) -> list[str]:
+    """Render the table of results, with a row per nemesis and a column per workload."""
+    pairs = dict(_grouped(regular_runs, "nemesis", "workload"))
     workloads = sorted({workload for _, workload in pairs})
     lines = [f"| runs that passed | {' | '.join(workloads)} |", "|---" * (len(workloads) + 1) + "|"]
     for nemesis in sorted({nemesis for nemesis, _ in pairs}):
@@ -124,29 +130,29 @@ def _pairs(clean: Sequence[dict[str, Any]]) -> list[str]:
     return lines
 
 
-def _grouped(found: Iterable[dict[str, Any]], *keys: str) -> list[tuple[tuple[str, ...], list[dict[str, Any]]]]:
+def _grouped(all_runs: Iterable[dict[str, Any]], *keys: str) -> list[tuple[tuple[str, ...], list[dict[str, Any]]]]:
     groups: dict[tuple[str, ...], list[dict[str, Any]]] = defaultdict(list)
-    for one in found:
-        groups[tuple(one[key] for key in keys)].append(one)
+    for run in all_runs:
+        groups[tuple(run[key] for key in keys)].append(run)
     return sorted(groups.items())
 
 
 def _availability(nemesis: str, runs: Sequence[dict[str, Any]]) -> str:
-    """Medians over all runs that had faults; a p99 is missing where nothing succeeded."""
-    broken = [one for one in runs if one["faults"]]
-    middle, longest = statistics.median(one["gap_s"][0] for one in broken), max(one["gap_s"][1] for one in broken)
-    p99s = [_middle(one["p99_ms"][place] for one in broken) for place in range(len(_P99))]
-    shown = " | ".join("-" if p99 is None else f"{p99:.0f} ms" for p99 in p99s)
-    return f"| {nemesis} | {sum(one['faults'] for one in broken)} | {middle:.1f} s | {longest:.1f} s | {shown} |"
+    """Render a nemesis's availability row from its runs with faults. A p99 is "-" where nothing succeeded."""
+    with_faults = [run for run in runs if run["faults"]]
+    median, longest = statistics.median(run["gap_s"][0] for run in with_faults), max(run["gap_s"][1] for run in with_faults)
+    p99s = [_median(run["p99_ms"][phase] for run in with_faults) for phase in range(len(_P99))]
+    cells = " | ".join("-" if p99 is None else f"{p99:.0f} ms" for p99 in p99s)
+    return f"| {nemesis} | {sum(run['faults'] for run in with_faults)} | {median:.1f} s | {longest:.1f} s | {cells} |"
 
 
 def _result(runs: Sequence[dict[str, Any]]) -> str:
-    """How many runs passed, and what was wrong with the others."""
-    passed = sum(one["verdict"] == PASS for one in runs)
-    broken = [one for one in runs if one["verdict"] == VIOLATION]
-    undecided = sum(one["verdict"] == UNDECIDED for one in runs)
-    laws = ", ".join(sorted({law for one in broken for law in one["laws"]}))
-    said = [str(passed)] if passed else []
-    said += [f"**{len(broken)} violated {laws}**"] if broken else []
-    said += [f"{undecided} undecided"] if undecided else []
-    return ", ".join(said) or "-"
+    """Describe how many runs passed, and why the others did not."""
+    passed = sum(run["verdict"] == PASS for run in runs)
+    invalid = [run for run in runs if run["verdict"] == VIOLATION]
+    undecided = sum(run["verdict"] == UNDECIDED for run in runs)
+    laws = ", ".join(sorted({law for run in invalid for law in run["laws"]}))
+    parts = [str(passed)] if passed else []
+    parts += [f"**{len(invalid)} violated {laws}**"] if invalid else []
+    parts += [f"{undecided} undecided"] if undecided else []
+    return ", ".join(parts) or "-"

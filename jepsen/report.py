@@ -1,4 +1,4 @@
-"""One HTML page per run, with nothing outside of it: rate, latencies and faults over time, and the counter-example."""
+"""Renders a run as a self-contained HTML page: throughput, latencies and faults over time, and any counterexamples."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _WIDTH: Final = 1000
 _LEFT: Final = 60
 _HEIGHT: Final = 160
 _ROW: Final = 32
-_SAID_MAX: Final = 60
+_LABEL_CHARS_MAX: Final = 60
 _BIN_S: Final = 0.25
 _DOTS_MAX: Final = 5000
 _DECADES: Final = (-1, 5)  # of milliseconds: 0.1 ms to 100 s
@@ -33,20 +33,20 @@ system-ui,sans-serif;fill:#555}.fault{fill:#f2c6a0;opacity:.55}.ok{fill:#2f6fb0}
 
 
 class _Scale:
-    """Seconds to pixels."""
+    """Maps times in seconds to x coordinates in pixels."""
 
     def __init__(self, begin: float, end: float) -> None:
         self.begin, self.end = begin, max(end, begin + 0.001)
 
     def x(self, at: float) -> float:
-        inside = min(max(at, self.begin), self.end)
-        return round(_LEFT + (inside - self.begin) / (self.end - self.begin) * (_WIDTH - _LEFT - 10), 1)
+        clamped = min(max(at, self.begin), self.end)
+        return round(_LEFT + (clamped - self.begin) / (self.end - self.begin) * (_WIDTH - _LEFT - 10), 1)
 
 
 def render(history: History, judgement: Judgement, summary: dict[str, Any]) -> str:
-    """The page."""
+    """Return the HTML page of a run."""
     about, operations = history.about, history.operations
-    ends = [one.returned if one.known else one.called for one in (*operations, *history.faults)]
+    ends = [operation.returned if operation.known else operation.called for operation in (*operations, *history.faults)]
     scale = _Scale(0.0, max(ends, default=1.0))
     counts = ", ".join(f"{count} {kind}" for kind, count in summary["operations"].items())
     parts = [
@@ -73,7 +73,7 @@ def render(history: History, judgement: Judgement, summary: dict[str, Any]) -> s
 
 
 def _plot(faults: Iterable[Operation], scale: _Scale, marks: list[str], height: int = _HEIGHT) -> str:
-    """Marks over the bands of the faults, with seconds below."""
+    """Return an SVG plot of `marks`, with a shaded band for each fault and a time axis."""
     bands = []
     for fault in faults:
         left, right = scale.x(fault.called), scale.x(fault.returned)
@@ -92,49 +92,50 @@ def _plot(faults: Iterable[Operation], scale: _Scale, marks: list[str], height: 
 
 
 def _tick(span: float) -> float:
-    """A round step that gives some ten ticks."""
+    """Return a round step that divides `span` into about ten ticks."""
     base = 10.0 ** math.floor(math.log10(span / 10))
     return next(base * factor for factor in (1, 2, 5, 10) if base * factor >= span / 10)
 
 
 def _rates(operations: Sequence[Operation], scale: _Scale) -> list[str]:
-    done = Counter(int(one.returned / _BIN_S) for one in operations if one.kind == OK)
-    top = max(done.values(), default=1)
+    successes = Counter(int(operation.returned / _BIN_S) for operation in operations if operation.kind == OK)
+    peak = max(successes.values(), default=1)
     width = max(scale.x(_BIN_S) - scale.x(0) - 0.5, 0.5)
     marks = []
-    for number, count in sorted(done.items()):
-        high = count / top * (_HEIGHT - 15)
-        place = f'x="{scale.x(number * _BIN_S)}" y="{_HEIGHT - high:.1f}"'
-        marks.append(f'<rect class="ok" {place} width="{width:.1f}" height="{high:.1f}"/>')
-    return [*marks, f'<text x="0" y="20">{top / _BIN_S:.0f}/s</text>', f'<text x="0" y="{_HEIGHT}">0</text>']
+    for number, count in sorted(successes.items()):
+        height = count / peak * (_HEIGHT - 15)
+        position = f'x="{scale.x(number * _BIN_S)}" y="{_HEIGHT - height:.1f}"'
+        marks.append(f'<rect class="ok" {position} width="{width:.1f}" height="{height:.1f}"/>')
+    return [*marks, f'<text x="0" y="20">{peak / _BIN_S:.0f}/s</text>', f'<text x="0" y="{_HEIGHT}">0</text>']
 
 
 def _latencies(operations: Sequence[Operation], scale: _Scale) -> list[str]:
-    """A dot for each operation at its call, on a logarithmic scale; the slowest are always shown."""
+    """Plot latency against invocation time, on a logarithmic scale. Sampling always keeps the slowest operations."""
     low, high = _DECADES
 
     def y(milliseconds: float) -> float:
-        place = (min(max(math.log10(max(milliseconds, 1e-9)), low), high) - low) / (high - low)
-        return round(_HEIGHT - place * (_HEIGHT - 10), 1)
+        fraction = (min(max(math.log10(max(milliseconds, 1e-9)), low), high) - low) / (high - low)
+        return round(_HEIGHT - fraction * (_HEIGHT - 10), 1)
 
     marks = []
     for decade in range(low, high + 1):
         marks.append(f'<line class="line" x1="{_LEFT}" x2="{_WIDTH}" y1="{y(10**decade)}" y2="{y(10**decade)}"/>')
         marks.append(f'<text x="0" y="{y(10**decade) + 4}">{10**decade:g} ms</text>')
-    timed = sorted((one for one in operations if one.known), key=lambda one: one.called - one.returned)
-    shown = timed[: _DOTS_MAX // 5]
-    rest = timed[_DOTS_MAX // 5 :]
+    slowest_first = sorted(
+        (operation for operation in operations if operation.known), key=lambda operation: operation.called - operation.returned
+    )
+    shown = slowest_first[: _DOTS_MAX // 5]
+    rest = slowest_first[_DOTS_MAX // 5 :]
     shown += rest[:: max(1, len(rest) // (_DOTS_MAX * 4 // 5))]
-    for one in shown:
-        kind = "ok" if one.kind == OK else "bad"
-        marks.append(
-            f'<circle class="{kind}" cx="{scale.x(one.called)}" cy="{y((one.returned - one.called) * 1000)}" r="1.3"/>'
-        )
+    for operation in shown:
+        kind = "ok" if operation.kind == OK else "bad"
+        latency_ms = (operation.returned - operation.called) * 1000
+        marks.append(f'<circle class="{kind}" cx="{scale.x(operation.called)}" cy="{y(latency_ms)}" r="1.3"/>')
     return marks
 
 
 def _violation(violation: Violation) -> str:
-    """In words, as bars in time, and line by line."""
+    """Render a violation: its message, and its operations as a timeline and as text."""
     parts = [f"<h2 class=violation>{escape(violation.law)}</h2><p>{escape(violation.what)}</p>"]
     if violation.evidence:
         parts.append(_bars(violation.evidence))
@@ -143,33 +144,33 @@ def _violation(violation: Violation) -> str:
 
 
 def _bars(evidence: Sequence[Operation]) -> str:
-    """One line for each process, a bar from call to return with what was said above it."""
-    moments = [one.called for one in evidence] + [one.returned for one in evidence if one.known]
+    """Render a timeline with a row per process, and a labeled bar from each invocation to its completion."""
+    moments = [operation.called for operation in evidence] + [operation.returned for operation in evidence if operation.known]
     margin = (max(moments) - min(moments)) * 0.05 or 0.001
     scale = _Scale(min(moments) - margin, max(moments) + margin)
-    processes = sorted({(one.client, one.process) for one in evidence})
+    processes = sorted({(operation.client, operation.process) for operation in evidence})
     marks = []
-    for place, (client, process) in enumerate(processes):
-        top = place * _ROW
+    for row, (client, process) in enumerate(processes):
+        top = row * _ROW
         marks.append(f'<text x="0" y="{top + 25}">{client}/{process}</text>')
-        for one in evidence:
-            if (one.client, one.process) != (client, process):
+        for operation in evidence:
+            if (operation.client, operation.process) != (client, process):
                 continue
-            left, right = scale.x(one.called), scale.x(one.returned)
-            kind = "ok" if one.known else "bad"
+            left, right = scale.x(operation.called), scale.x(operation.returned)
+            kind = "ok" if operation.known else "bad"
             marks.append(f'<rect class="{kind}" x="{left}" y="{top + 15}" width="{max(right - left, 2):.1f}" height="12">')
-            marks.append(f"<title>{escape(str(one))}</title></rect>")
+            marks.append(f"<title>{escape(str(operation))}</title></rect>")
             side = "start" if left < _WIDTH * 0.7 else "end"
             marks.append(f'<text x="{left if side == "start" else right}" y="{top + 11}" text-anchor="{side}">')
-            marks.append(f"{escape(_said(one))}</text>")
+            marks.append(f"{escape(_label(operation))}</text>")
     return _plot((), scale, marks, len(processes) * _ROW + 4)
 
 
-def _said(one: Operation) -> str:
-    """Short: values may be whole files' names."""
-    asked = "" if one.value is None else f" {json.dumps(one.value)}"
-    told = "" if one.result is None and one.value is not None else f" -> {json.dumps(one.result)}"
-    return f"{one.op}{asked}{told}"[:_SAID_MAX]
+def _label(operation: Operation) -> str:
+    """Return an operation's label, truncated because values can be long."""
+    argument = "" if operation.value is None else f" {json.dumps(operation.value)}"
+    outcome = "" if operation.result is None and operation.value is not None else f" -> {json.dumps(operation.result)}"
+    return f"{operation.op}{argument}{outcome}"[:_LABEL_CHARS_MAX]
 
 
 def _faults(faults: Sequence[dict[str, Any]]) -> str:
@@ -178,17 +179,17 @@ def _faults(faults: Sequence[dict[str, Any]]) -> str:
     head = ("from", "to", "fault", "", "longest time without success", "p99 before", "during", "after")
     rows = (
         (
-            f"{one['begin_s']:.1f} s",
-            f"{one['end_s']:.1f} s",
-            one["name"],
-            one["what"],
-            f"{one['gap_s']:.2f} s",
+            f"{fault['begin_s']:.1f} s",
+            f"{fault['end_s']:.1f} s",
+            fault["name"],
+            fault["what"],
+            f"{fault['gap_s']:.2f} s",
             *(
-                ("-" if one[f"p99_{when}_ms"] is None else f"{one[f'p99_{when}_ms']:g} ms")
+                ("-" if fault[f"p99_{when}_ms"] is None else f"{fault[f'p99_{when}_ms']:g} ms")
                 for when in ("before", "during", "after")
             ),
         )
-        for one in faults
+        for fault in faults
     )
     return _table(head, rows)
 

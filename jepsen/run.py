@@ -1,10 +1,12 @@
-"""One run: a fresh cluster, one workload, one nemesis, and what came of it, in a folder of its own.
+"""One run: a workload under a nemesis on a new cluster.
 
-    start, prepare -> programs on every mount, faults -> everything mended, programs end -> last questions -> states compared
+    set up -> workload on every mount, with faults -> heal, stop the workload -> final reads -> compare the nodes' states
+
+Each run has its own directory of results:
 
     RESULTS/<time>-<workload>-<nemesis>-<seed>/    history.jsonl, summary.json, report.html, logs/
 
-The history is written as it happens; a run that ends badly leaves what there is.
+Events are written as they happen, so a run that aborts still leaves a partial history.
 """
 
 from __future__ import annotations
@@ -29,10 +31,10 @@ from typing import Any, Final
 from jepsen import disk, group, network, worker
 from jepsen.cluster import STORE, Cluster, ClusterError, Hosts, Placed, wait_for
 from jepsen.faults import raft_groups
-from jepsen.faults.fault import NoEffect, told
+from jepsen.faults.fault import NoEffect, describe_effects
 from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, Kind, read_events, write
 from jepsen.janitor import Janitor, clean
-from jepsen.mending import mend
+from jepsen.mending import heal
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
 from jepsen.workloads import (
@@ -58,17 +60,17 @@ ALL_NODES: Final = "all"
 CROWD: Final = "crowd"  # all nodes, and the mounts act as if they were thousands (crowd.py)
 LEADER: Final = "leader"
 _FOLDER: Final = "jepsen"
-_CALM_S: Final = 2.0  # before the first fault: what is normal
-_AFTER_S: Final = 2.0  # after the last one
+_BASELINE_S: Final = 2.0  # time before the first fault
+_AFTER_S: Final = 2.0  # time after the last fault
 _STAGE_S: Final = 120.0
-#: A server that has stopped at an exception that no fault explains.
+#: Matches the log line of a server that crashed with an exception that no fault explains.
 _CRASH: Final = re.compile(r"the server failed: (?:Assertion|Attribute|Index|Key|Name|Runtime|Type|Value)Error.*")
 _GROUPS: Final = 3  # Raft groups, if several are needed
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What is run. The same plan gives the same faults."""
+    """The parameters of a run. The same plan produces the same faults."""
 
     workload: str
     nemesis: str = "none"
@@ -78,24 +80,24 @@ class Plan:
     clients: int = 0  # 0: the workload and the seed decide
     mounts_at: str = ALL_NODES
     processes: int = 3  # on each client
-    pause_ms: float = 5.0  # of a process between two operations, on average
-    defect: str = ""  # of all nodes, or of all mounts: defects.py
+    pause_ms: float = 5.0  # a process's average pause between two operations
+    defect: str = ""  # a bug to inject into all nodes or all mounts (defects.py)
     subdir: str = ""  # see Hosts
     groups: int = 0  # Raft groups. 0: the workload and the nemesis decide
     attached: str = ""  # the workload's directory is a junction to a volume of this name
 
     def command(self) -> str:
-        """That runs it again."""
+        """Return the command line that repeats this run."""
         words = ["python -m jepsen run", self.workload, self.nemesis]
-        for name, usual in asdict(Plan("")).items():
+        for name, default in asdict(Plan("")).items():
             value = getattr(self, name)
-            if name not in ("workload", "nemesis") and (value != usual or name == "seed"):
+            if name not in ("workload", "nemesis") and (value != default or name == "seed"):
                 words.append(f"--{name.replace('_', '-')} {value}")
         return " ".join(words)
 
 
 def why_not(plan: Plan) -> str:
-    """Why it cannot be run on this machine, or at all; "" when it can."""
+    """Return the reason why the plan is invalid or cannot run on this machine, or "" if it can run."""
     needs = NEMESES[plan.nemesis].needs
     if os.geteuid() != 0:
         return "needs root: for mounts and network namespaces"
@@ -127,21 +129,22 @@ def _is_promised(workload: str, nemesis: str) -> bool:
 
 
 def suits(workload: str, nemesis: str) -> bool:
-    """Whether the one can notice the other."""
+    """Return whether the nemesis can affect the workload, and the workload's guarantee applies under it."""
     needs = NEMESES[nemesis].needs
-    wanted = ((needs.store, WITH_DATA), (needs.mirror, CONSISTENCY), (needs.group, WITH_GROUP))
-    return _is_promised(workload, nemesis) and all(workload in suitable for is_needed, suitable in wanted if is_needed)
+    requirements = ((needs.store, WITH_DATA), (needs.mirror, CONSISTENCY), (needs.group, WITH_GROUP))
+    return _is_promised(workload, nemesis) and all(workload in suitable for is_needed, suitable in requirements if is_needed)
 
 
 def hosts(plan: Plan) -> Hosts:
-    """Whom the lab has to have."""
-    usual = MOUNTS.get(plan.workload, (2,))
-    consistency = CONSISTENCY.get(plan.workload, ("",) * (plan.clients or usual[plan.seed % len(usual)]))
+    """Return the hosts and volumes that the plan needs."""
+    mount_counts = MOUNTS.get(plan.workload, (2,))
+    mount_count = plan.clients or mount_counts[plan.seed % len(mount_counts)]
+    consistency = CONSISTENCY.get(plan.workload, ("",) * mount_count)
     nodes = tuple(f"n{number}" for number in range(1, plan.nodes + 1))
     # The first node leads at the start, so the first mount prefers another one.
-    turns = itertools.islice(itertools.cycle(nodes), 1 + plan.seed % max(plan.nodes - 1, 1), None)
-    # A proxy would delay a writer's answer until a mirror has the change anyway.
-    spreads = plan.mounts_at != LEADER and plan.nodes > 1 and not any(consistency)
+    preferred_nodes = itertools.islice(itertools.cycle(nodes), 1 + plan.seed % max(plan.nodes - 1, 1), None)
+    # Runs with a mirror use no proxies: these would delay a write's reply until the mirror has the change anyway.
+    uses_proxies = plan.mounts_at != LEADER and plan.nodes > 1 and not any(consistency)
     needs_groups = NEMESES[plan.nemesis].needs.raft_groups or plan.workload in VOLUMES or plan.attached
     groups = plan.groups or (_GROUPS if needs_groups else 1)
     places = VOLUMES.get(plan.workload, {VOLUME: ""} | ({plan.attached: _FOLDER} if plan.attached else {}))
@@ -150,57 +153,63 @@ def hosts(plan: Plan) -> Hosts:
         nodes=nodes,
         clients=tuple(f"client{number}" for number in range(len(consistency))),
         consistency=consistency,
-        preferred=tuple(next(turns) if spreads else "" for _ in consistency),
+        preferred=tuple(next(preferred_nodes) if uses_proxies else "" for _ in consistency),
         spare=f"n{plan.nodes + 1}" if NEMESES[plan.nemesis].needs.spare else "",
         mirror="m1" if any(consistency) else "",
         subdir="" if plan.workload in WITH_TRASH else plan.subdir,
         trash_days=int(plan.workload in WITH_TRASH),
         caches=group.HOSTS if plan.workload in WITH_GROUP else (),
         raft_groups=groups,
-        volumes=tuple(Placed(name, 1 + at % groups, path) for at, (name, path) in enumerate(places.items(), first)),
+        volumes=tuple(Placed(name, 1 + index % groups, path) for index, (name, path) in enumerate(places.items(), first)),
     )
 
 
 @dataclass
-class Course:
-    """What the harness itself adds to the history. Times are of the monotonic clock."""
+class RunLog:
+    """The events and problems that the harness itself adds to the history. Times come from the monotonic clock."""
 
     began: float = field(default_factory=time.monotonic)
     events: list[Event] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    proxied: list[tuple[float, int, str]] = field(default_factory=list)  # when which mount was seen at which proxy
+    proxied: list[tuple[float, int, str]] = field(default_factory=list)  # samples of (time, client, its proxy)
 
     def note_proxies(self, cluster: Cluster) -> None:
-        at_s, found = round(time.monotonic() - self.began, 3), cluster.proxied()
-        self.proxied += [(at_s, number, found[name]) for number, name in enumerate(cluster.mounts) if name in found]
+        at_s = round(time.monotonic() - self.began, 3)
+        proxies = cluster.proxied()
+        self.proxied += [(at_s, number, proxies[name]) for number, name in enumerate(cluster.mounts) if name in proxies]
 
     def note(self, kind: Any, op: str, value: Any, process: int = 0) -> Event:
         self.events.append(event := Event(NEMESIS, process, kind, op, "", value, time.monotonic() - self.began))
         return event
 
 
-def run(plan: Plan, results: Path, tell: Callable[[str], None], work: Callable[..., None] | None = None) -> Path:
-    """The folder with the history. `work` replaces `_work`. Raises HarnessError, ClientError if there was nothing to judge."""
+def run(plan: Plan, results: Path, report: Callable[[str], None], work: Callable[..., None] | None = None) -> Path:
+    """Execute a plan, and return the directory with its history.
+
+    `report` receives progress messages. `work` replaces the default test phase, `_work`. Raises HarnessError or ClientError if
+    the run fails before there is anything to check.
+    """
     stamp = datetime.datetime.now(datetime.UTC).strftime("%Y%m%dT%H%M%S")
     folder = results / f"{stamp}-{plan.workload}-{plan.nemesis}-{plan.seed}{'-' if plan.defect else ''}{plan.defect}"
     folder.mkdir(parents=True)
     home = Path(tempfile.mkdtemp(prefix="jepsen-", dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp")))
     janitor = Janitor(home)
-    course = Course()
+    run_log = RunLog()
     try:
         names, needs = hosts(plan), NEMESES[plan.nemesis].needs
         servers = [*names.nodes, *names.caches, *filter(None, (names.spare, names.mirror)), *([STORE] if needs.store else [])]
         with network.Lab(servers, names.clients) as lab, _in_hub(lab):
             cluster = Cluster(home, lab, names, needs, _module(plan))
             if plan.workload in ("coherence", "snapshots") and NEMESES[plan.nemesis].at_once > 1:
-                cluster.clock_rate_max = CLOCK_RATE_MAX  # a faster leader ends the lease of a mount that is cut off too early
+                # With a faster clock, the leader would expire a partitioned mount's lease too early.
+                cluster.clock_rate_max = CLOCK_RATE_MAX
             with cluster:
-                tell("starting the cluster")
+                report("starting the cluster")
                 cluster.start()
-                (work or _work)(plan, cluster, course, tell)
+                (work or _work)(plan, cluster, run_log, report)
     finally:
         try:
-            _keep(plan, home, folder, course)
+            _save_results(plan, home, folder, run_log)
         finally:
             clean(home, os.getpid())
             janitor.dismiss()
@@ -209,32 +218,32 @@ def run(plan: Plan, results: Path, tell: Callable[[str], None], work: Callable[.
 
 @contextlib.contextmanager
 def _in_hub(lab: network.Lab) -> Iterator[None]:
-    """This thread, and what it starts, is in the lab's network; afterwards in the machine's again."""
-    with open("/proc/thread-self/ns/net", "rb") as home:
+    """Run the block in the hub's network namespace, which new threads and processes inherit."""
+    with open("/proc/thread-self/ns/net", "rb") as original:
         lab.enter()
         try:
             yield
         finally:
-            network.enter(home.fileno())
+            network.enter(original.fileno())
 
 
 def _module(plan: Plan) -> tuple[str, ...]:
-    """What runs as `keelfs`."""
+    """Return the Python arguments that run `keelfs`, or the wrapper that the plan needs."""
     if plan.defect:
         return "-m", "jepsen.defects", plan.defect
     return ("-m", "jepsen.crowd") if plan.mounts_at == CROWD else KEELFS
 
 
-def _work(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], None]) -> None:
-    """Everything between a cluster that has started and one that is to be stopped."""
-    stages = Stages(plan, cluster, course)
+def _work(plan: Plan, cluster: Cluster, run_log: RunLog, report: Callable[[str], None]) -> None:
+    """Run the workload, the nemesis and the final checks on a started cluster."""
+    stages = Stages(plan, cluster, run_log)
     stages.call(worker.PREPARE, 0)
-    course.began = time.monotonic()
-    tell(f"{plan.workload} under {plan.nemesis} for {plan.seconds:g} s")
+    run_log.began = time.monotonic()
+    report(f"{plan.workload} under {plan.nemesis} for {plan.seconds:g} s")
     try:
-        with stages.programs(), _moving(plan, cluster, course, tell):
-            _break(plan, cluster, course, tell)
-        tell("everything is mended; last questions")
+        with stages.programs(), _moving(plan, cluster, run_log, report):
+            _run_nemesis(plan, cluster, run_log, report)
+        report("all faults are healed; final reads")
         for client in range(len(cluster.mounts)):
             stages.call(worker.FINISH, client)
         cluster.require_same_state()
@@ -245,73 +254,75 @@ def _work(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], No
         ProgramError,
         network.LabError,
         ClientError,
-    ) as error:  # it worked at the start
-        tell(f"it cannot be mended: {error}")
-        course.problems.append(str(error))
-    course.problems += crashes(cluster.home)
+    ) as error:  # setup succeeded, so this counts as a violation
+        report(f"the cluster did not recover: {error}")
+        run_log.problems.append(str(error))
+    run_log.problems += crashes(cluster.home)
 
 
 def crashes(logs: Path) -> list[str]:
-    """The bugs at which servers have stopped. Nothing else shows them, because the harness starts every node again."""
-    found = {f"{path.stem}: {said}" for path in logs.glob("*.log") for said in _CRASH.findall(path.read_text(errors="replace"))}
-    return sorted(found)
+    """Return the server crashes in the logs. They would otherwise go unnoticed, because the harness restarts every node."""
+    messages = {
+        f"{path.stem}: {message}" for path in logs.glob("*.log") for message in _CRASH.findall(path.read_text(errors="replace"))
+    }
+    return sorted(messages)
 
 
 def _moving(
-    plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], None]
+    plan: Plan, cluster: Cluster, run_log: RunLog, report: Callable[[str], None]
 ) -> contextlib.AbstractContextManager[None]:
-    def note(kind: Kind, what: str) -> None:
-        course.note(kind, raft_groups.MOVE, what, process=1)
+    def note(kind: Kind, description: str) -> None:
+        run_log.note(kind, raft_groups.MOVE, description, process=1)
         if kind != INVOKE:
-            tell(f"  move: {what}")
+            report(f"  move: {description}")
 
     if not NEMESES[plan.nemesis].keeps_moving:
         return contextlib.nullcontext()
     return raft_groups.moving(cluster, random.Random(f"{plan.seed}/moves"), note)
 
 
-def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], None]) -> None:
-    """Faults, each mended before the next one, until time is up."""
+def _run_nemesis(plan: Plan, cluster: Cluster, run_log: RunLog, report: Callable[[str], None]) -> None:
+    """Inject and heal faults in rounds until the time is up."""
     nemesis, rng = NEMESES[plan.nemesis], random.Random(plan.seed)
-    until = time.monotonic() + plan.seconds
-    course.note_proxies(cluster)
-    time.sleep(min(max(_CALM_S, nemesis.quiet_s[0]), plan.seconds))
-    course.note_proxies(cluster)
-    while nemesis.faults and time.monotonic() + nemesis.lasts_s[0] + _AFTER_S < until:
+    deadline_s = time.monotonic() + plan.seconds
+    run_log.note_proxies(cluster)
+    time.sleep(min(max(_BASELINE_S, nemesis.quiet_s[0]), plan.seconds))
+    run_log.note_proxies(cluster)
+    while nemesis.faults and time.monotonic() + nemesis.lasts_s[0] + _AFTER_S < deadline_s:
         chosen = rng.sample(nemesis.faults, min(rng.randint(1, nemesis.at_once), len(nemesis.faults)))
         names = " + ".join(fault.__name__.replace("_", " ") for fault in chosen)
-        lasts = min(rng.uniform(*nemesis.lasts_s), until - _AFTER_S - time.monotonic())
+        duration_s = min(rng.uniform(*nemesis.lasts_s), deadline_s - _AFTER_S - time.monotonic())
         leader = cluster.await_leader(cluster.some_raft_group(rng))
-        invoked = course.note(INVOKE, names, None)
+        invocation = run_log.note(INVOKE, names, None)
         kind: Kind = OK
         try:
-            begun = [fault(cluster, leader, rng) for fault in chosen]
-            if len(begun) == 1 and (lost := begun[0].lost) is not None:
-                course.events[course.events.index(invoked)] = replace(invoked, value=list(lost))
-            elif (began_s := begun[0].began_s) is not None:
-                course.events[course.events.index(invoked)] = replace(invoked, at=began_s - course.began)
-            time.sleep(max(0.0, lasts))
-            done = told(begun)
+            active_faults = [fault(cluster, leader, rng) for fault in chosen]
+            if len(active_faults) == 1 and (lost := active_faults[0].lost) is not None:
+                run_log.events[run_log.events.index(invocation)] = replace(invocation, value=list(lost))
+            elif (began_s := active_faults[0].began_s) is not None:
+                run_log.events[run_log.events.index(invocation)] = replace(invocation, at=began_s - run_log.began)
+            time.sleep(max(0.0, duration_s))
+            description = describe_effects(active_faults)
         except NoEffect as error:
-            kind, done = FAIL, str(error)
-        mend(cluster)
-        course.note(kind, names, done)
-        tell(f"  {names}: {done}, {lasts:.1f} s")
+            kind, description = FAIL, str(error)
+        heal(cluster)
+        run_log.note(kind, names, description)
+        report(f"  {names}: {description}, {duration_s:.1f} s")
         for raft_group in cluster.raft_groups:
-            cluster.await_leader(raft_group)  # or the next fault comes before anybody has noticed the end of this one
+            cluster.await_leader(raft_group)  # let the cluster recover before the next fault
         time.sleep(rng.uniform(*nemesis.quiet_s))
-        course.note_proxies(cluster)
-    time.sleep(max(0.0, until - time.monotonic()))
-    course.note_proxies(cluster)
+        run_log.note_proxies(cluster)
+    time.sleep(max(0.0, deadline_s - time.monotonic()))
+    run_log.note_proxies(cluster)
 
 
 class Stages:
     """The worker processes of a run."""
 
-    def __init__(self, plan: Plan, cluster: Cluster, course: Course) -> None:
+    def __init__(self, plan: Plan, cluster: Cluster, run_log: RunLog) -> None:
         self._plan = plan
         self._cluster = cluster
-        self._course = course
+        self._run_log = run_log
 
     def _start(self, stage: str, client: int) -> subprocess.Popen[bytes]:
         plan, cluster = self._plan, self._cluster
@@ -323,7 +334,7 @@ class Stages:
             client=client,
             processes=max(plan.processes, PROCESSES.get(plan.workload, 1)),
             seed=plan.seed,
-            began=self._course.began,
+            began=self._run_log.began,
             pause_s=plan.pause_ms / 1000,
         )
         with open(cluster.home / f"worker{client}.log", "ab") as log:
@@ -340,12 +351,12 @@ class Stages:
         return self._cluster.home / f"{stage}{client}.events"
 
     def call(self, stage: str, client: int) -> None:
-        """One that ends by itself. Raises ClusterError."""
+        """Run the prepare or finish stage on a client, and wait for it to exit. Raises ClusterError."""
         child = self._start(stage, client)
         try:
             code = child.wait(_STAGE_S)
         except subprocess.TimeoutExpired:
-            code = worker.HANGS
+            code = worker.EXIT_HUNG
             child.kill()
         if code:
             log = (self._cluster.home / f"worker{client}.log").read_text()[-2000:]
@@ -353,13 +364,13 @@ class Stages:
 
     @contextlib.contextmanager
     def programs(self) -> Iterator[None]:
-        """They work until the block ends, and then end what is under way."""
+        """Run the workload on all mounts during the block. Afterwards, wait for the pending operations."""
         clients = range(len(self._cluster.mounts))
         children = [self._start(worker.WORK, client) for client in clients]
-        said = [self._history(worker.WORK, client) for client in clients]
+        histories = [self._history(worker.WORK, client) for client in clients]
         try:
-            # On a busy machine a fault could be over before anybody asks anything.
-            wait_for(lambda: all(path.exists() and path.stat().st_size for path in said), "programs on every mount")
+            # On a busy machine, a fault could otherwise be over before the first operation is invoked.
+            wait_for(lambda: all(path.exists() and path.stat().st_size for path in histories), "programs on every mount")
             yield
         except BaseException:
             for child in children:
@@ -372,25 +383,25 @@ class Stages:
                     child.stdin.close()
             for number, child in enumerate(children):
                 try:
-                    code = child.wait(2 * worker.LEAVE_S)
+                    code = child.wait(2 * worker.DRAIN_S)
                 except subprocess.TimeoutExpired:
                     child.kill()
-                    code = worker.HANGS
+                    code = worker.EXIT_HUNG
                 if code > 0:
-                    self._course.problems.append(f"the programs on client{number} ended with exit code {code}")
+                    self._run_log.problems.append(f"the programs on client{number} ended with exit code {code}")
 
 
-def _keep(plan: Plan, home: Path, folder: Path, course: Course) -> None:
-    """What is worth keeping of a run, however it ended."""
-    events = [*course.events]
+def _save_results(plan: Plan, home: Path, folder: Path, run_log: RunLog) -> None:
+    """Save the history and the logs in `folder`, even if the run has failed."""
+    events = [*run_log.events]
     for path in sorted(home.glob("*.events")):
         with open(path, encoding="utf-8") as lines:
             events += read_events(lines, path.name)
     about = {
         **asdict(plan),
         "command": plan.command(),
-        "problems": course.problems,
-        **({"proxied": course.proxied} if any(hosts(plan).preferred) else {}),
+        "problems": run_log.problems,
+        **({"proxied": run_log.proxied} if any(hosts(plan).preferred) else {}),
         "at": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "versions": {
             "keelfs": __version__,
@@ -406,7 +417,7 @@ def _keep(plan: Plan, home: Path, folder: Path, course: Course) -> None:
 
 
 def _revision() -> str:
-    """Of the checkout that is tried; "" where there is none."""
+    """Return the Git revision under test, or "" outside a checkout."""
     command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty", "--abbrev=10"]
     with contextlib.suppress(OSError):
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()

@@ -12,13 +12,16 @@ from typing import Any, Final
 from jepsen.history import FAIL, OK, History, Operation
 from jepsen.judge import Judgement, through_proxies
 
-_AFTER_S: Final = 3.0  # of a mended fault: so long its effects are looked at
+_AFTER_S: Final = 3.0  # how long measurement continues after a fault is healed
 
 
 @dataclass(frozen=True, slots=True)
-class Around:
-    """One fault. `gap_s`: the longest time without any successful operation, from its begin until 3 s after its end. The p99
-    are of successful operations by the time of their call, None where there were none."""
+class FaultImpact:
+    """Availability and latency around one fault.
+
+    `gap_s` is the longest time without a successful operation, from the fault's start until 3 s after its end. Each p99 covers
+    the successful operations invoked in that phase, and is None if there were none.
+    """
 
     name: str
     what: str
@@ -30,53 +33,57 @@ class Around:
     p99_after_ms: float | None
 
 
-def around(history: History) -> list[Around]:
-    done = [operation for operation in history.operations if operation.kind == OK]
-    returns = sorted(operation.returned for operation in done)
-    found = []
-    calm = 0.0
+def fault_impacts(history: History) -> list[FaultImpact]:
+    successes = [operation for operation in history.operations if operation.kind == OK]
+    returns = sorted(operation.returned for operation in successes)
+    impacts = []
+    previous_end = 0.0
     for fault in history.faults:
         if fault.kind == FAIL:
             continue
         begin, end = fault.called, min(fault.returned, returns[-1] if returns else fault.called)
-        found.append(
-            Around(
+        impacts.append(
+            FaultImpact(
                 name=fault.op,
                 what=str(fault.result),
                 begin_s=round(begin, 3),
                 end_s=round(end, 3),
                 gap_s=round(longest_gap(returns, begin, end + _AFTER_S), 3),
-                p99_before_ms=p99_ms(done, calm, begin),
-                p99_during_ms=p99_ms(done, begin, end),
-                p99_after_ms=p99_ms(done, end, end + _AFTER_S),
+                p99_before_ms=p99_ms(successes, previous_end, begin),
+                p99_during_ms=p99_ms(successes, begin, end),
+                p99_after_ms=p99_ms(successes, end, end + _AFTER_S),
             )
         )
-        calm = end
-    return found
+        previous_end = end
+    return impacts
 
 
 def longest_gap(returns: Sequence[float], begin: float, end: float) -> float:
-    """Between two neighbours, of which the first may be before `begin`; never beyond the last return of all."""
+    """Return the longest wait for a completion from `begin` on, given the sorted completion times.
+
+    A gap that spans `end` counts in full. The time after the last completion does not count.
+    """
     first, last = bisect_left(returns, begin), bisect_right(returns, end)
     inside = [begin, *returns[first : last + 1]]
-    return max((later - sooner for sooner, later in pairwise(inside)), default=0.0)
+    return max((later - earlier for earlier, later in pairwise(inside)), default=0.0)
 
 
-def p99_ms(done: Sequence[Operation], begin: float, end: float) -> float | None:
-    times = sorted(operation.returned - operation.called for operation in done if begin <= operation.called < end)
-    return round(times[min(len(times) - 1, len(times) * 99 // 100)] * 1000, 2) if times else None
+def p99_ms(successes: Sequence[Operation], begin: float, end: float) -> float | None:
+    latencies = sorted(operation.returned - operation.called for operation in successes if begin <= operation.called < end)
+    return round(latencies[min(len(latencies) - 1, len(latencies) * 99 // 100)] * 1000, 2) if latencies else None
 
 
 def summarize(history: History, judgement: Judgement) -> dict[str, Any]:
     """Return the contents of summary.json."""
-    faults = around(history)
+    faults = fault_impacts(history)
     kinds = Counter(operation.kind for operation in history.operations)
     return {
         "verdict": judgement.verdict,
         "through_proxies": through_proxies(history),
         "why": judgement.why,
         "violations": [
-            {"law": one.law, "what": one.what, "evidence": list(map(str, one.evidence))} for one in judgement.violations
+            {"law": violation.law, "what": violation.what, "evidence": list(map(str, violation.evidence))}
+            for violation in judgement.violations
         ],
         **{key: value for key, value in history.about.items() if key != "format"},
         "operations": {kind: kinds[kind] for kind in ("ok", "fail", "info")},

@@ -1,1 +1,1 @@
-"""Judges of histories: pure functions from operations to violations, without I/O. Each is tested on good and on bad ones."""
+"""Checkers: pure functions from a history's operations to violations. Each is tested on valid and invalid histories."""

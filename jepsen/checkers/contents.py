@@ -1,4 +1,4 @@
-"""Reads of files whose contents are known. The program compares the bytes, and records RIGHT or the first difference."""
+"""Checks reads of files with known contents. The workload compares the bytes, and records RIGHT or the first difference."""
 
 from __future__ import annotations
 
@@ -9,20 +9,28 @@ from jepsen.checkers.verdict import Violation
 from jepsen.history import OK, Operation
 
 RIGHT: Final = "right"
-_SHOWN: Final = 5
+_EVIDENCE_MAX: Final = 5
 
 
-def difference(found: bytes, expected: bytes, offset: int) -> str:
-    """`offset`: of both in their file."""
-    if found == expected:
+def difference(actual: bytes, expected: bytes, offset: int) -> str:
+    """Describe the first difference, or return RIGHT. `offset` is the position of the data in its file."""
+    if actual == expected:
         return RIGHT
-    if len(found) != len(expected):
-        return f"{len(found)} bytes instead of {len(expected)}"
-    return f"a wrong byte at {offset + next(at for at, byte in enumerate(found) if byte != expected[at])}"
+    if len(actual) != len(expected):
+        return f"{len(actual)} bytes instead of {len(expected)}"
+    return f"a wrong byte at {offset + next(index for index, byte in enumerate(actual) if byte != expected[index])}"
 
 
 def check(operations: Sequence[Operation]) -> list[Violation]:
-    wrong = [one for one in operations if one.op == "read" and one.kind == OK and one.result != RIGHT]
-    if not wrong:
+    bad_reads = [
+        operation for operation in operations if operation.op == "read" and operation.kind == OK and operation.result != RIGHT
+    ]
+    if not bad_reads:
         return []
-    return [Violation("no wrong byte", f"{len(wrong)} reads, the first one with {wrong[0].result}", tuple(wrong[:_SHOWN]))]
+    return [
+        Violation(
+            "no wrong byte",
+            f"{len(bad_reads)} reads, the first one with {bad_reads[0].result}",
+            tuple(bad_reads[:_EVIDENCE_MAX]),
+        )
+    ]

@@ -1,11 +1,11 @@
-"""Sets: a directory whose names are made and removed, each name made only once.
+"""The set checker: names are added to a directory and removed from it. Each name is added only once.
 
     add, remove    key: the directory, value: the name
-    list           result: all names; `final` as its value: everything is healed, and every mount must see the same truth
+    list           result: all names; value: `final` for a final read, on which all mounts must agree
 
-Laws: a name whose making was acknowledged is there until somebody asks for its removal, one whose removal was acknowledged
-never comes back, nobody sees names that were never asked for, and no name is removed twice. Within one mount this holds for
-every listing; another mount may learn of a name a little later, so there only the final listing counts.
+A name whose add was acknowledged is present until its removal is invoked. A name whose removal was acknowledged never
+reappears. No name appears without an add, and none is removed twice. Every listing must reflect the changes of its own mount.
+Those of other mounts may appear a little later, so only the final reads must reflect them.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ FINAL: Final = "final"
 
 
 @dataclass(slots=True)
-class _Life:
-    """Of one name: every attempt that may have taken effect."""
+class _Element:
+    """The operations on one name that may have taken effect."""
 
     adds: list[Operation] = field(default_factory=list)
     removals: list[Operation] = field(default_factory=list)
 
 
 def check(operations: Iterable[Operation]) -> list[Violation]:
-    lives: dict[str, dict[str, _Life]] = defaultdict(lambda: defaultdict(_Life))
+    elements: dict[str, dict[str, _Element]] = defaultdict(lambda: defaultdict(_Element))
     listings = []
     for operation in operations:
         if operation.kind == FAIL:
@@ -39,51 +39,57 @@ def check(operations: Iterable[Operation]) -> list[Violation]:
         if operation.op == "list":
             listings.append(operation)
         else:
-            life = lives[operation.key][operation.value]
-            (life.adds if operation.op == "add" else life.removals).append(operation)
-    violations = [*_removed_twice(lives)]
+            element = elements[operation.key][operation.value]
+            (element.adds if operation.op == "add" else element.removals).append(operation)
+    violations = [*_removed_twice(elements)]
     for listing in listings:
         if listing.kind == OK:
-            violations += _judge(listing, lives[listing.key])
+            violations += _check_listing(listing, elements[listing.key])
     return violations
 
 
-def _removed_twice(lives: dict[str, dict[str, _Life]]) -> Iterator[Violation]:
-    for key, names in lives.items():
-        for name, life in names.items():
-            done = [removal for removal in life.removals if removal.kind == OK]
-            if len(done) > 1:
-                yield Violation("removed once", f"{key}/{name} was removed {len(done)} times", (*life.adds, *done))
+def _removed_twice(elements: dict[str, dict[str, _Element]]) -> Iterator[Violation]:
+    for key, names in elements.items():
+        for name, element in names.items():
+            acknowledged = [removal for removal in element.removals if removal.kind == OK]
+            if len(acknowledged) > 1:
+                yield Violation(
+                    "removed once", f"{key}/{name} was removed {len(acknowledged)} times", (*element.adds, *acknowledged)
+                )
 
 
-def _judge(listing: Operation, lives: dict[str, _Life]) -> Iterator[Violation]:
+def _check_listing(listing: Operation, elements: dict[str, _Element]) -> Iterator[Violation]:
     present = set(listing.result)
     where = f"{listing.key} on mount {listing.client}"
     final = listing.value == FINAL
     if len(present) != len(listing.result):
         yield Violation("listed once", f"{where} lists a name twice", (listing,))
-    for name in sorted(present - lives.keys()):
-        yield Violation("nothing from nowhere", f"{where} has {name}, which nobody made", (listing,))
-    for name, life in lives.items():
+    for name in sorted(present - elements.keys()):
+        yield Violation("nothing from nowhere", f"{where} has {name}, which was never added", (listing,))
+    for name, element in elements.items():
         if name in present:
-            if any(add.called <= listing.returned for add in life.adds) and not _gone(life, listing, final):
+            if any(add.called <= listing.returned for add in element.adds) and not _must_reflect_removal(
+                element, listing, final
+            ):
                 continue
-            law = "removed is gone" if life.removals else "nothing from nowhere"
-            yield Violation(law, f"{where} has {name}", (*life.adds, *life.removals, listing))
-        elif _made(life, listing, final) and not any(removal.called < listing.returned for removal in life.removals):
-            yield Violation("made is there", f"{where} does not have {name}", (*life.adds, listing))
+            law = "removed is gone" if element.removals else "nothing from nowhere"
+            yield Violation(law, f"{where} has {name}", (*element.adds, *element.removals, listing))
+        elif _must_reflect_add(element, listing, final) and not any(
+            removal.called < listing.returned for removal in element.removals
+        ):
+            yield Violation("made is there", f"{where} does not have {name}", (*element.adds, listing))
 
 
-def _made(life: _Life, listing: Operation, final: bool) -> bool:
-    return any(_told(add, listing, final) for add in life.adds)
+def _must_reflect_add(element: _Element, listing: Operation, final: bool) -> bool:
+    return any(_must_reflect(add, listing, final) for add in element.adds)
 
 
-def _gone(life: _Life, listing: Operation, final: bool) -> bool:
-    return any(_told(removal, listing, final) for removal in life.removals)
+def _must_reflect_removal(element: _Element, listing: Operation, final: bool) -> bool:
+    return any(_must_reflect(removal, listing, final) for removal in element.removals)
 
 
-def _told(change: Operation, listing: Operation, final: bool) -> bool:
-    """Whether the listing must show what this change did."""
+def _must_reflect(change: Operation, listing: Operation, final: bool) -> bool:
+    """Return whether the listing must reflect this change."""
     return (
         change.kind == OK
         and change.returned < (inf if final else listing.called)

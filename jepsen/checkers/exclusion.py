@@ -1,10 +1,10 @@
-"""Locks: at most one holder, and fencing tokens that grow.
+"""The mutex checker: a lock has at most one holder, and its fencing tokens increase.
 
-    lock      key: the lock, result: the token that its holder drew while it held it
+    lock      key: the lock, result: the fencing token, obtained while holding the lock
     unlock
 
-A holder has the lock for certain from the return of `lock` to the call of `unlock`. Where an unlock has no answer, or there
-was none, it is only certain that the lock was held at the moment when it was got.
+A process definitely holds the lock from the completion of `lock` to the invocation of `unlock`. Without a successful unlock, it
+is only known to have held the lock at the moment of acquisition.
 """
 
 from __future__ import annotations
@@ -26,27 +26,31 @@ class _Hold(NamedTuple):
 
 def check(operations: Iterable[Operation]) -> list[Violation]:
     holds: dict[str, list[_Hold]] = defaultdict(list)
-    held: dict[tuple[int, int, str], Operation] = {}
+    acquisitions: dict[tuple[int, int, str], Operation] = {}
     for operation in operations:
-        who = operation.client, operation.process, operation.key
+        holder = operation.client, operation.process, operation.key
         if operation.op == "lock" and operation.kind == OK:
-            held[who] = operation
-        elif operation.op == "unlock" and (lock := held.pop(who, None)) is not None:
+            acquisitions[holder] = operation
+        elif operation.op == "unlock" and (lock := acquisitions.pop(holder, None)) is not None:
             end = operation.called if operation.kind == OK else lock.returned
             holds[operation.key].append(_Hold(lock.returned, end, lock))
-    for (_, _, key), lock in held.items():
+    for (_, _, key), lock in acquisitions.items():
         holds[key].append(_Hold(lock.returned, lock.returned, lock))
-    return [violation for key, found in holds.items() for violation in _judge(key, sorted(found, key=lambda hold: hold.begin))]
+    return [
+        violation
+        for key, key_holds in holds.items()
+        for violation in _check_lock(key, sorted(key_holds, key=lambda hold: hold.begin))
+    ]
 
 
-def _judge(key: str, holds: list[_Hold]) -> Iterator[Violation]:
+def _check_lock(key: str, holds: list[_Hold]) -> Iterator[Violation]:
     last = None
     for hold in holds:
         if last is not None and hold.begin < last.end:
-            yield Violation("one holder", f"{key} was held by two at {hold.begin:.6f}", (last.lock, hold.lock))
+            yield Violation("one holder", f"{key} had two holders at {hold.begin:.6f}", (last.lock, hold.lock))
         if last is None or hold.end > last.end:
             last = hold
     for before, after in pairwise(holds):
         if after.lock.result <= before.lock.result:
-            what = f"{key} gave the token {after.lock.result} after {before.lock.result}"
-            yield Violation("tokens grow", what, (before.lock, after.lock))
+            message = f"{key} gave the token {after.lock.result} after {before.lock.result}"
+            yield Violation("tokens grow", message, (before.lock, after.lock))

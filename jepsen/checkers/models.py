@@ -1,4 +1,4 @@
-"""Correct objects for the linearizability checker: an attribute, a place."""
+"""Models for the linearizability checker: a register, and the location of a directory entry."""
 
 from __future__ import annotations
 
@@ -10,17 +10,18 @@ from jepsen.checkers.linearizable import IMPOSSIBLE
 from jepsen.history import OK, Operation
 
 _ANYTHING: Final = "anything"
-_SOMETHING: Final = "something"  # some value, not known which
+_SOMETHING: Final = "something"  # the register holds a value, but which one is unknown
 
 
 _NEVER_READ: Final = "a value that nobody has read"
 
 
 class Register:
-    """A value or none, as an extended attribute is one.
+    """A register that holds a value or is empty, like an extended attribute.
 
-    get -> the value or None; set; and three that compare: `create` if there is none, `replace` and `remove` if there is one;
-    their result is whether they did it. States are tuples, so that a value is never taken for one of the words above.
+    `get` returns the value or None, and `set` always succeeds. The conditional operations return whether they succeeded:
+    `create` needs an empty register, and `replace` and `remove` need a value. States are tuples, so that no value can be
+    confused with the sentinels above.
     """
 
     initial: Hashable = ()
@@ -30,7 +31,7 @@ class Register:
         return operation.op != "get" and operation.result is not False
 
     def simplify(self, operations: Sequence[Operation]) -> Sequence[Operation]:
-        """Values that nobody has read are one value."""
+        """Replace all values that are never read with a single placeholder."""
         read = {operation.result for operation in operations if operation.op == "get"}
         return [
             operation if operation.value is None or operation.value in read else replace(operation, value=_NEVER_READ)
@@ -38,28 +39,30 @@ class Register:
         ]
 
     def step(self, state: Any, operation: Operation) -> Hashable:
-        op, told, asked = operation.op, operation.result, (operation.value,)
+        op = operation.op
+        outcome = operation.result
+        written = (operation.value,)
         if op == "set":
-            return asked
+            return written
         if op == "get":
-            answer = () if told is None else (told,)
-            fits = state in (answer, _ANYTHING) or (state == _SOMETHING and answer != ())
-            return answer if fits else IMPOSSIBLE
-        needs_none = op == "create"
-        could = state == _ANYTHING or (state == ()) is needs_none
-        after: Hashable = () if op == "remove" else asked
-        if operation.kind != OK or told:
-            return after if could else IMPOSSIBLE
-        could_not = state == _ANYTHING or (state == ()) is not needs_none
-        if not could_not:
+            observed = () if outcome is None else (outcome,)
+            fits = state in (observed, _ANYTHING) or (state == _SOMETHING and observed != ())
+            return observed if fits else IMPOSSIBLE
+        needs_empty = op == "create"
+        can_succeed = state == _ANYTHING or (state == ()) is needs_empty
+        after: Hashable = () if op == "remove" else written
+        if operation.kind != OK or outcome:
+            return after if can_succeed else IMPOSSIBLE
+        can_fail = state == _ANYTHING or (state == ()) is not needs_empty
+        if not can_fail:
             return IMPOSSIBLE
         if state != _ANYTHING:
             return state  # type: ignore[no-any-return]
-        return _SOMETHING if needs_none else ()
+        return _SOMETHING if needs_empty else ()
 
 
 class Place:
-    """An entry that is in one directory at a time. `move` [from, to] succeeds only from where it is; `find` -> where it is."""
+    """The directory that contains an entry. `move` [from, to] succeeds only if the entry is in `from`; `find` reads it."""
 
     anything: Hashable = _ANYTHING
 

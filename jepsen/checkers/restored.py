@@ -1,8 +1,8 @@
-"""What is left of acknowledged changes after restores from the backups.
+"""Checks which acknowledged changes survive restores from the backups.
 
-A file is written once, and may be cleared later. Each of the two takes effect at one moment, and is acknowledged when it is
-durable. So the last look tells of each change whether it has survived. The losses of the cluster are the operations of the
-client NEMESIS; at the time of their call, all servers were dead.
+A file is written once, and may be cleared later. Both changes are atomic, and are acknowledged once they are durable. So the
+final read shows whether each change has survived. Each loss of the cluster is an operation of the client NEMESIS, at whose
+invocation time all servers were dead.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from jepsen.history import FAIL, NEMESIS, OK, Operation
 
 WRITE: Final = "write"
 CLEAR: Final = "clear"
-#: Its result has the state of each file: WHOLE, EMPTY, or what is wrong with it.
+#: The final read. Its result maps each file to WHOLE, EMPTY, or a description of the damage.
 LOOK: Final = "look"
 WHOLE: Final = "whole"
 EMPTY: Final = "empty"
@@ -29,51 +29,55 @@ INTACT: Final = "every file is as a change has left it"
 
 
 def check(operations: Sequence[Operation]) -> list[Violation]:
-    """Raises Undecided."""
-    losses = sorted((one for one in operations if one.client == NEMESIS), key=lambda one: one.called)
-    looks = [one for one in operations if one.op == LOOK and one.kind == OK]
-    if not looks:
-        raise Undecided("no mount could look at the files in the end")
-    changes = [one for one in operations if one.op in (WRITE, CLEAR) and one.kind != FAIL]
-    lives: dict[int, list[Operation]] = defaultdict(list)  # by the number of losses before them
-    for one in changes:
-        lives[bisect_left(losses, one.called, key=lambda loss: loss.called)].append(one)
-    found = []
-    for look in looks:
-        found += _damage(changes, look)
-        for number, life in lives.items():
-            found += _lost(life, look.result, losses[number] if number < len(losses) else None)
-    is_tried = any(one.returned < loss.called - LOST_S_MAX for at, loss in enumerate(losses) for one in lives[at])
-    if losses and not is_tried and not found:
+    """Check the final reads against all changes. Raises Undecided if there is no final read, or no change had to survive."""
+    losses = sorted(
+        (operation for operation in operations if operation.client == NEMESIS), key=lambda operation: operation.called
+    )
+    final_reads = [operation for operation in operations if operation.op == LOOK and operation.kind == OK]
+    if not final_reads:
+        raise Undecided("no mount could read the files in the end")
+    changes = [operation for operation in operations if operation.op in (WRITE, CLEAR) and operation.kind != FAIL]
+    eras: dict[int, list[Operation]] = defaultdict(list)  # changes, by the number of losses before them
+    for change in changes:
+        eras[bisect_left(losses, change.called, key=lambda loss: loss.called)].append(change)
+    violations = []
+    for final_read in final_reads:
+        violations += _damage(changes, final_read)
+        for number, era in eras.items():
+            violations += _lost(era, final_read.result, losses[number] if number < len(losses) else None)
+    is_conclusive = any(
+        change.returned < loss.called - LOST_S_MAX for index, loss in enumerate(losses) for change in eras[index]
+    )
+    if losses and not is_conclusive and not violations:
         raise Undecided(f"no cluster has acknowledged a change more than {LOST_S_MAX:g} s before its loss")
-    return list({one.what: one for one in found}.values())
+    return list({violation.what: violation for violation in violations}.values())
 
 
-def _damage(changes: Sequence[Operation], look: Operation) -> list[Violation]:
-    possible = {(one.key, WHOLE if one.op == WRITE else EMPTY) for one in changes}
-    if not (wrong := [pair for pair in sorted(look.result.items()) if pair not in possible]):
+def _damage(changes: Sequence[Operation], final_read: Operation) -> list[Violation]:
+    possible = {(change.key, WHOLE if change.op == WRITE else EMPTY) for change in changes}
+    if not (unexplained := [pair for pair in sorted(final_read.result.items()) if pair not in possible]):
         return []
-    name, state = wrong[0]
-    what = f"no change explains {len(wrong)} files, such as {name}: {state}"
-    return [Violation(INTACT, what, tuple(one for one in changes if one.key == name))]
+    name, state = unexplained[0]
+    message = f"no change explains {len(unexplained)} files, such as {name}: {state}"
+    return [Violation(INTACT, message, tuple(change for change in changes if change.key == name))]
 
 
-def _lost(life: Sequence[Operation], files: Mapping[str, str], loss: Operation | None) -> list[Violation]:
-    """`life`: the changes that one cluster got, until its `loss`."""
+def _lost(era: Sequence[Operation], files: Mapping[str, str], loss: Operation | None) -> list[Violation]:
+    """Report the changes in `era` that should have survived. An era lasts from a start or restore until the next `loss`."""
 
-    def has_survived(one: Operation) -> bool:
-        return one.key in files if one.op == WRITE else files.get(one.key) == EMPTY
+    def has_survived(change: Operation) -> bool:
+        return change.key in files if change.op == WRITE else files.get(change.key) == EMPTY
 
-    gone = [one for one in life if one.kind == OK and not has_survived(one)]
-    if not gone:
+    lost_changes = [change for change in era if change.kind == OK and not has_survived(change)]
+    if not lost_changes:
         return []
-    first = min(gone, key=lambda one: one.returned)
+    first = min(lost_changes, key=lambda change: change.returned)
     if loss is None:
-        return [Violation(SURVIVES, f"{len(gone)} changes are gone, though no loss came after them", (first,))]
-    found = []
+        return [Violation(SURVIVES, f"{len(lost_changes)} changes are gone, though no loss came after them", (first,))]
+    violations = []
     if (age_s := loss.called - first.returned) > LOST_S_MAX:
-        found.append(Violation(SURVIVES, f"a change is gone that was acknowledged {age_s:.1f} s before", (first, loss)))
-    if later := [one for one in life if one.called > first.returned and has_survived(one)]:
-        what = f"the {first.op} of {first.key} is gone, but {len(later)} later changes are there"
-        found.append(Violation(PREFIX, what, (first, later[0], loss)))
-    return found
+        violations.append(Violation(SURVIVES, f"a change is gone that was acknowledged {age_s:.1f} s before", (first, loss)))
+    if later := [change for change in era if change.called > first.returned and has_survived(change)]:
+        message = f"the {first.op} of {first.key} is gone, but {len(later)} later changes are there"
+        violations.append(Violation(PREFIX, message, (first, later[0], loss)))
+    return violations

@@ -1,10 +1,10 @@
-"""Sequences that many write to and somebody reads as a whole: lines of a file, records of a changelog.
+"""The list-append checker, for sequences with many writers, such as the lines of a file or the records of a changelog.
 
-    append    value: an item that nobody else appends
+    append    value: a unique item
     read      result: items in their order
 
-Laws: what was acknowledged is there, exactly once. What has no known outcome is there at most once. Nothing else is there.
-What was acknowledged before another one was asked for stands before it.
+An acknowledged item appears exactly once, an indeterminate item at most once, and nothing else appears. The order respects real
+time: an append that completed before another was invoked comes first.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from jepsen.history import FAIL, OK, Operation
 
 
 def check(operations: Iterable[Operation]) -> list[Violation]:
-    """Each `read` that was answered, against all appends to the same key."""
+    """Check each successful read against all appends to the same key."""
     appends: dict[str, list[Operation]] = defaultdict(list)
     reads = []
     for operation in operations:
@@ -30,30 +30,30 @@ def check(operations: Iterable[Operation]) -> list[Violation]:
 
 
 def judge(key: str, items: Sequence[Any], appends: Iterable[Operation], read: Operation) -> Iterator[Violation]:
-    """One reading of the whole sequence."""
-    asked = {append.value: append for append in appends if append.called <= read.returned}
-    places = {item: place for place, item in enumerate(items)}
+    """Yield the violations in `items`, the result of one read of the whole sequence."""
+    invoked = {append.value: append for append in appends if append.called <= read.returned}
+    positions = {item: position for position, item in enumerate(items)}
     for item, count in Counter(items).items():
-        append = asked.get(item)
+        append = invoked.get(item)
         if append is None or append.kind == FAIL:
             yield Violation(
-                "nothing from nowhere", f"{key} has {item!r}, which nobody has appended", (append,) if append else ()
+                "nothing from nowhere", f"{key} has {item!r}, which was never appended", (append,) if append else ()
             )
         elif count > 1:
             yield Violation("exactly once", f"{key} has {item!r} {count} times", (append,))
-    done = [append for append in asked.values() if append.kind == OK and append.returned < read.called]
-    for append in done:
-        if append.value not in places:
+    acknowledged = [append for append in invoked.values() if append.kind == OK and append.returned < read.called]
+    for append in acknowledged:
+        if append.value not in positions:
             yield Violation("acknowledged is kept", f"{key} does not have {append.value!r}", (append,))
-    yield from _out_of_order(key, places, [append for append in asked.values() if append.value in places])
+    yield from _out_of_order(key, positions, [append for append in invoked.values() if append.value in positions])
 
 
-def _out_of_order(key: str, places: dict[Any, int], found: list[Operation]) -> Iterator[Violation]:
-    """Along the sequence, nobody may have returned before somebody in front of it was called."""
+def _out_of_order(key: str, positions: dict[Any, int], appends: list[Operation]) -> Iterator[Violation]:
+    """Yield a violation for each append that completed before an item ahead of it was invoked."""
     latest: Operation | None = None
-    for append in sorted(found, key=lambda append: places[append.value]):
+    for append in sorted(appends, key=lambda append: positions[append.value]):
         if latest is not None and append.returned < latest.called:
-            what = f"{key} has {latest.value!r} before {append.value!r}, which had returned before it was called"
-            yield Violation("order", what, (append, latest))
+            message = f"{key} has {latest.value!r} before {append.value!r}, which had returned before it was called"
+            yield Violation("order", message, (append, latest))
         if latest is None or append.called > latest.called:
             latest = append

@@ -1,14 +1,15 @@
-"""Snapshots of a directory in which programs change subdirectories, each as trees.py describes.
+"""Checks snapshots of a directory in which programs change subdirectories, each as trees.py describes.
 
     CREATE, DELETE  key: the snapshot's name
-    READ            key: the same; result: [every subdirectory, {subdirectory: a look as in trees.py} for some of them]
-    LIST            result: the names of all snapshots, in the end
+    READ            key: its name; result: [every subdirectory, {subdirectory: a look as in trees.py} for some of them]
+    LIST            result: the names of all snapshots, at the end of the run
 
-Laws: a snapshot has each subdirectory as it was after one of its changes, so an invariant across its files holds. It has every
-change that had returned when its creation began, and none that began after its creation returned. All reads of it agree.
+A snapshot shows each subdirectory as it was after one of its changes, so invariants across its files hold. It contains every
+change that completed before its creation was invoked, and none that was invoked after its creation completed. All reads of a
+snapshot agree.
 
-One exception cannot be avoided: the unsynced changes of a mount that dies are lost, and those of a mount that is unreachable
-for longer than its lease arrive late. Then a snapshot must only have everything up to the last `sync`.
+There is one unavoidable exception. A mount's unsynced changes are lost if it dies, and arrive late if it is unreachable for
+longer than its lease. A snapshot then needs to contain only the changes up to the last `sync`.
 """
 
 from __future__ import annotations
@@ -37,76 +38,83 @@ KEPT: Final = "a snapshot exists until it is deleted"
 
 
 def check(operations: Sequence[Operation]) -> list[Violation]:
-    """The first violation of each law. `operations` by the time of their call."""
-    changes = [one for one in operations if one.op not in (CREATE, DELETE, READ, LIST)]
+    """Return the first violation of each property. `operations` must be in invocation order. Raises Undecided."""
+    changes = [operation for operation in operations if operation.op not in (CREATE, DELETE, READ, LIST)]
     by_key: dict[str, list[Operation]] = defaultdict(list)
-    for one in changes:
-        if one.kind != FAIL:
-            by_key[one.key].append(one)
+    for operation in changes:
+        if operation.kind != FAIL:
+            by_key[operation.key].append(operation)
     absences = _Absences(operations, changes)
-    series = {key: _Series(its, absences) for key, its in by_key.items()}
-    created = {one.key: one for one in operations if one.op == CREATE}
-    first: dict[str, Operation] = {}
-    found = list(_judge_lists(operations, created))
+    series = {key: _Series(key_changes, absences) for key, key_changes in by_key.items()}
+    created = {operation.key: operation for operation in operations if operation.op == CREATE}
+    first_reads: dict[str, Operation] = {}
+    violations = list(_check_listings(operations, created))
     for read in operations:
         if read.op != READ or read.kind != OK:
             continue
-        if first.setdefault(read.key, read) is read:
-            found += [wrong for key, one in series.items() for wrong in one.judge(key, created[read.key], read)]
-        elif read.result != first[read.key].result:
-            found.append(Violation(CONSTANT, f"two reads of {read.key} differ", (first[read.key], read)))
-    if not found and not any(read.result[1] for read in first.values()):
+        if first_reads.setdefault(read.key, read) is read:
+            violations += [
+                violation for key, directory in series.items() for violation in directory.judge(key, created[read.key], read)
+            ]
+        elif read.result != first_reads[read.key].result:
+            violations.append(Violation(CONSTANT, f"two reads of {read.key} differ", (first_reads[read.key], read)))
+    if not violations and not any(read.result[1] for read in first_reads.values()):
         raise Undecided("no snapshot with a directory in it was read")
-    return list({one.law: one for one in reversed(found)}.values())
+    return list({violation.law: violation for violation in reversed(violations)}.values())
 
 
-def _judge_lists(operations: Sequence[Operation], created: dict[str, Operation]) -> Iterator[Violation]:
-    deleted = {one.key: one for one in operations if one.op == DELETE and one.kind != FAIL}
-    for listed in [one for one in operations if one.op == LIST and one.kind == OK]:
+def _check_listings(operations: Sequence[Operation], created: dict[str, Operation]) -> Iterator[Violation]:
+    deleted = {operation.key: operation for operation in operations if operation.op == DELETE and operation.kind != FAIL}
+    for listing in [operation for operation in operations if operation.op == LIST and operation.kind == OK]:
         for name, creation in created.items():
             last = deleted.get(name, creation)
             should_exist = last is creation and creation.kind == OK
-            if last.known and (name in listed.result) != should_exist:
-                yield Violation(KEPT, f"{name} is {'missing' if should_exist else 'still there'}", (last, listed))
+            if last.known and (name in listing.result) != should_exist:
+                yield Violation(KEPT, f"{name} is {'missing' if should_exist else 'still there'}", (last, listing))
 
 
 class _Absences:
-    """Infers from a whole history when a mount was dead, or unreachable for a lease."""
+    """Infers from a history when each mount was dead, or unreachable for longer than its lease."""
 
     def __init__(self, operations: Sequence[Operation], changes: Sequence[Operation]) -> None:
-        waits = [one for one in operations if one.known and one.returned - one.called > trees.WAITED_S]
+        waits = [
+            operation for operation in operations if operation.known and operation.returned - operation.called > trees.WAITED_S
+        ]
         self._times: dict[int, list[tuple[float, float]]] = defaultdict(list)  # by mount
-        for client in {one.client for one in changes}:
-            own = [one for one in changes if one.client == client]
-            signs = [*waits, *[one for one in own if one.kind != OK]]
-            for start, end in itertools.pairwise([*sorted([one.returned for one in own if one.kind == OK]), inf]):
-                if end - start > trees.SILENT_S and any(one.called < end and start < one.returned for one in signs):
+        for client in {change.client for change in changes}:
+            client_changes = [change for change in changes if change.client == client]
+            symptoms = waits + [change for change in client_changes if change.kind != OK]
+            success_times = sorted(change.returned for change in client_changes if change.kind == OK)
+            for start, end in itertools.pairwise([*success_times, inf]):
+                if end - start > trees.SILENT_S and any(op.called < end and start < op.returned for op in symptoms):
                     self._times[client].append((start, end))
 
     def excuse(self, change: Operation, until: float) -> bool:
-        """Whether the mount of this change went away between the change and that time."""
+        """Return whether the mount that made `change` was dead or unreachable between its completion and `until`."""
         return any(start < until and change.returned < end for start, end in self._times[change.client])
 
 
 class _Series:
-    """The changes of one subdirectory. Only the last one may have an unknown outcome."""
+    """The changes of one subdirectory. Only the last may be indeterminate."""
 
     def __init__(self, changes: list[Operation], absences: _Absences) -> None:
         self._changes = changes
         self._absences = absences
         self._states: list[trees.Tree] = [{}]
-        self._ends = [0]  # by the number of changes that are done: the position of that state
-        for one in changes:
-            self._states += trees.after(self._states[-1], one.op, one.value)
+        self._ends = [0]  # item n is the index in `_states` after n changes
+        for change in changes:
+            self._states += trees.after(self._states[-1], change.op, change.value)
             self._ends.append(len(self._states) - 1)
 
     def judge(self, key: str, creation: Operation, read: Operation) -> Iterator[Violation]:
         changes, (names, looks) = self._changes, read.result
-        done = bisect.bisect(changes, creation.called, key=lambda one: one.returned)
-        begun = bisect.bisect(changes, creation.returned, key=lambda one: one.called)
-        if done and self._absences.excuse(changes[done - 1], creation.returned):
-            done = max([count for count, one in enumerate(changes[:done], 1) if one.op == trees.SYNC], default=0)
-        oldest, newest = self._ends[done], self._ends[begun]
+        completed = bisect.bisect(changes, creation.called, key=lambda change: change.returned)
+        invoked = bisect.bisect(changes, creation.returned, key=lambda change: change.called)
+        if completed and self._absences.excuse(changes[completed - 1], creation.returned):
+            completed = max(
+                [count for count, change in enumerate(changes[:completed], 1) if change.op == trees.SYNC], default=0
+            )
+        oldest, newest = self._ends[completed], self._ends[invoked]
 
         def fits(state: trees.Tree) -> bool:
             return not trees.difference(state, *looks[key]) if key in looks else bool(state) == (key in names)
@@ -114,10 +122,10 @@ class _Series:
         if any(map(fits, self._states[oldest : newest + 1])):
             return
         if any(map(fits, self._states[:oldest])):
-            yield Violation(COMPLETE, f"{read.key} has {key} as it was earlier", (changes[done - 1], creation, read))
+            yield Violation(COMPLETE, f"{read.key} has {key} as it was earlier", (changes[completed - 1], creation, read))
         elif any(map(fits, self._states[newest + 1 :])):
-            yield Violation(NOT_LATER, f"{read.key} has {key} as it was later", (creation, changes[begun], read))
+            yield Violation(NOT_LATER, f"{read.key} has {key} as it was later", (creation, changes[invoked], read))
         else:
             nearest = max(self._states[oldest : newest + 1], key=lambda state: sorted(state) == looks[key][0])
-            why = trees.difference(nearest, *looks[key])
-            yield Violation(WHOLE, f"{read.key} has {key} as it never was: {why}", (creation, read))
+            difference = trees.difference(nearest, *looks[key])
+            yield Violation(WHOLE, f"{read.key} has {key} as it never was: {difference}", (creation, read))

@@ -1,13 +1,12 @@
-"""A stream that is followed in pieces: each time from where the last piece ended, perhaps at another node, perhaps after a
-crash.
+"""Checks a stream that is read in pieces. Each piece resumes after the last, possibly at another node or after a crash.
 
-    append    value: a name that is made once
-    follow    result: [position, name] of what was told in this piece
-    read      result: the same of the whole stream, when everything is healed
-    tail      the same of what is still kept, where the begin of the stream had to go: the pieces have that
+    append    value: a unique name
+    follow    result: the [position, name] pairs of one piece
+    read      result: the pairs of the whole stream, after all faults are healed
+    tail      result: the remaining pairs, if the start of the stream was trimmed; the pieces then supply the start
 
-Laws: the whole is a sequence of all that was acknowledged (sequence.py); positions only grow; the pieces together are the
-begin of the whole: no gap, no duplicate, no other order.
+The whole stream must contain all acknowledged appends (sequence.py), with increasing positions. The concatenated pieces must be
+a prefix of it, without gaps, duplicates or reordering.
 """
 
 from __future__ import annotations
@@ -25,32 +24,32 @@ from jepsen.history import OK, Operation
 def check(operations: Iterable[Operation]) -> list[Violation]:
     appends: list[Operation] = []
     pieces: list[Operation] = []
-    wholes: list[Operation] = []
+    final_reads: list[Operation] = []
     for operation in operations:
         if operation.op == "append":
             appends.append(operation)
         elif operation.kind == OK:
-            (pieces if operation.op == "follow" else wholes).append(operation)
+            (pieces if operation.op == "follow" else final_reads).append(operation)
     violations = []
-    told = [(item, piece) for piece in pieces for item in piece.result]
-    for whole in _completed(wholes, [item for item, _ in told]):
-        for before, after in pairwise(whole.result):
+    delivered = [(item, piece) for piece in pieces for item in piece.result]
+    for final_read in _completed(final_reads, [item for item, _ in delivered]):
+        for before, after in pairwise(final_read.result):
             if after[0] <= before[0]:
                 violations.append(Violation("order", f"position {after[0]} comes after {before[0]}", ()))
-        violations += sequence.judge(whole.key, [name for _, name in whole.result], appends, whole)
-        for number, (item, piece) in enumerate(told):
-            expected = whole.result[number] if number < len(whole.result) else None
+        violations += sequence.judge(final_read.key, [name for _, name in final_read.result], appends, final_read)
+        for number, (item, piece) in enumerate(delivered):
+            expected = final_read.result[number] if number < len(final_read.result) else None
             if item != expected:
-                what = f"change {number} was told as {item}, and is {expected}"
-                violations.append(Violation("no gap, no duplicate", what, (piece,)))
+                message = f"change {number} was delivered as {item}, but is {expected}"
+                violations.append(Violation("no gap, no duplicate", message, (piece,)))
                 break
     return violations
 
 
-def _completed(wholes: Iterable[Operation], told: list[Any]) -> Iterator[Operation]:
-    """Each with the whole stream. What is between the pieces and a tail that begins later was told to nobody."""
-    for one in wholes:
-        if one.op != "tail":
-            yield one
-        elif one.result and told and told[-1][0] >= one.result[0][0]:
-            yield replace(one, result=[*[item for item in told if item[0] < one.result[0][0]], *one.result])
+def _completed(final_reads: Iterable[Operation], delivered: list[Any]) -> Iterator[Operation]:
+    """Yield the final reads, completing each tail from `delivered`. Skip tails without overlap, because the gap is unknown."""
+    for read in final_reads:
+        if read.op != "tail":
+            yield read
+        elif read.result and delivered and delivered[-1][0] >= read.result[0][0]:
+            yield replace(read, result=[*[item for item in delivered if item[0] < read.result[0][0]], *read.result])

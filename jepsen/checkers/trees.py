@@ -1,16 +1,15 @@
-"""A directory that one program changes, one call after the other, and what other mounts show of it.
+"""Checks what mounts show of a directory that a single process changes sequentially.
 
     mkdir, create, put, unlink, rmdir, rename, write, append, truncate, mode, touch, mark, sync    value: see `after`
     look    value: paths; result: [every path that is there, {path: entry or null} for each path in value]
 
-Laws: no change is refused, because each is valid after those before it. A look shows a state that the directory had after one
-of the changes, and none that is older than an earlier look has shown. With `coherent`, it shows the state after the last
-change; otherwise, everything up to the last `sync` is there. `put` creates, writes and closes a file: if it has returned, the
-file is whole or absent, and never empty.
+No change may be refused, because each is valid after its predecessors. A read (`look`) must show the state after one of the
+changes, and reads must be monotonic. With `coherent`, a read must show the latest state. Otherwise it must include everything
+up to the last `sync`. `put` creates, writes and closes a file: once it completes, the file is whole or absent, but never empty.
 
-One exception cannot be avoided: the unsynced changes of an exclusive holder arrive late if it is unreachable for
-longer than a lease (kept.py checks that none is lost). So with `coherent`, a directory is no longer judged once a mount uses
-it while the author of changes that nobody else has seen is away. A mount that only reads is never excused.
+There is one unavoidable exception. An exclusive leaseholder's unsynced changes arrive late if it is unreachable for longer than
+its lease (kept.py checks that none is lost). So with `coherent`, checking of a directory stops when a mount uses it while
+another mount, whose changes are still unobserved, is unreachable. The exception never applies to a mount that only reads.
 """
 
 from __future__ import annotations
@@ -27,16 +26,20 @@ from jepsen.history import FAIL, OK, Operation
 
 LOOK: Final = "look"
 SYNC: Final = "sync"
-#: A call that waits for the end of a lease takes longer than this: the lease was last renewed up to a second before the fault.
+#: A call that waits for a lease to expire takes longer than this, since the last renewal was at most 1 s before the fault.
 WAITED_S: Final = 3.5
-#: A mount whose lease ends has answered no call for longer than this.
+#: A mount whose lease expires completes no call for longer than this.
 SILENT_S: Final = 1.0
 DIRECTORY: Final = stat.S_IFDIR | 0o755
 FILE: Final = stat.S_IFREG | 0o644
 
 
 class Entry(NamedTuple):
-    """`mtime`: None when it is not known. `mark`: an extended attribute. `text`: runs of equal bytes, as ("a", 100)."""
+    """The expected state of a file or directory.
+
+    `mtime` is None if it is unknown. `mark` is the value of an extended attribute. `text` has the contents as runs of equal
+    bytes, such as ("a", 100).
+    """
 
     mode: int
     mtime: int | None = None
@@ -66,7 +69,7 @@ Tree = dict[str, Entry]
 
 
 def after(tree: Mapping[str, Entry], op: str, value: list[Any]) -> list[Tree]:
-    """The states that a change goes through, the last one when it is done."""
+    """Return the states that the tree passes through during a change, ending with the final state."""
     path, rest = value[0], value[1:]
     old = tree.get(path, Entry(FILE))
     match op:
@@ -83,7 +86,7 @@ def after(tree: Mapping[str, Entry], op: str, value: list[Any]) -> list[Tree]:
         case "append":
             return [{**tree, path: old.with_text(*old.text, (rest[0], rest[1]))}]
         case "truncate":
-            return [{**tree, path: old.with_text(*_cut(old.text, rest[0]))}]
+            return [{**tree, path: old.with_text(*_truncated(old.text, rest[0]))}]
         case "mode":
             return [{**tree, path: old._replace(mode=stat.S_IFMT(old.mode) | rest[0])}]
         case "touch":
@@ -94,14 +97,14 @@ def after(tree: Mapping[str, Entry], op: str, value: list[Any]) -> list[Tree]:
 
 
 def _renamed(tree: Mapping[str, Entry], old: str, new: str) -> Tree:
-    """With everything below it. What had the new name is gone."""
+    """Return the tree after renaming `old` and its descendants to `new`, which replaces any entry of that name."""
     moved = {name: entry for name, entry in tree.items() if name == old or name.startswith(f"{old}/")}
     rest = {name: entry for name, entry in tree.items() if name not in moved and name != new}
     return rest | {f"{new}{name[len(old) :]}": entry for name, entry in moved.items()}
 
 
-def _cut(text: tuple[tuple[str, int], ...], size: int) -> Iterator[tuple[str, int]]:
-    """The first bytes; zeros follow where there are fewer."""
+def _truncated(text: tuple[tuple[str, int], ...], size: int) -> Iterator[tuple[str, int]]:
+    """Yield the runs of `text`, truncated or padded with zeros to `size` bytes."""
     for letter, count in text:
         yield letter, min(count, size)
         size -= min(count, size)
@@ -109,7 +112,7 @@ def _cut(text: tuple[tuple[str, int], ...], size: int) -> Iterator[tuple[str, in
 
 
 def check(operations: Iterable[Operation], *, coherent: bool) -> list[Violation]:
-    """`operations` by the time of their call."""
+    """Return the first violation in each directory. `operations` must be in invocation order."""
     by_key: dict[str, list[Operation]] = defaultdict(list)
     operations = list(operations)
     for operation in operations:
@@ -119,27 +122,31 @@ def check(operations: Iterable[Operation], *, coherent: bool) -> list[Violation]
     return [
         violation
         for key, history in by_key.items()
-        for violation in _judge(key, outages.judged(history) if coherent else history, coherent)
+        for violation in _check_directory(key, outages.checkable_prefix(history) if coherent else history, coherent)
     ]
 
 
 def _is_refused(operation: Operation) -> bool:
-    """Whether a valid change was refused, as if the directory had another state. Other errors are judged elsewhere."""
+    """Return whether a valid change was refused, which implies a wrong directory state. judge.py checks other errors."""
     return operation.kind == FAIL and operation.op != LOOK and not str(operation.result).startswith("error")
 
 
 class _Outages:
-    """Infers from a whole history when a mount was unreachable for a lease."""
+    """Infers from a history when a mount was unreachable for longer than its lease."""
 
     def __init__(self, operations: list[Operation]) -> None:
-        self._waits = [one for one in operations if one.known and one.returned - one.called > WAITED_S]
-        self._answers: dict[int, list[float]] = defaultdict(list)  # by mount: when calls succeeded, ascending
-        for returned, client in sorted((one.returned, one.client) for one in operations if one.kind == OK):
-            self._answers[client].append(returned)
+        self._waits = [
+            operation for operation in operations if operation.known and operation.returned - operation.called > WAITED_S
+        ]
+        self._success_times: dict[int, list[float]] = defaultdict(list)  # by mount, ascending
+        for returned, client in sorted(
+            (operation.returned, operation.client) for operation in operations if operation.kind == OK
+        ):
+            self._success_times[client].append(returned)
 
-    def judged(self, history: list[Operation]) -> Iterator[Operation]:
-        """The operations in one directory, up to the first that may miss the changes of a mount that is away."""
-        unseen: dict[int, float] = {}  # by mount: when its last change returned, unless another mount has looked since
+    def checkable_prefix(self, history: list[Operation]) -> Iterator[Operation]:
+        """Yield one directory's operations, stopping before the first that may miss an unreachable mount's changes."""
+        unseen: dict[int, float] = {}  # by mount: when its last change completed, unless another mount has read since
         for operation in history:
             others = {client: since for client, since in unseen.items() if client != operation.client}
             if any(self._was_away(client, since, operation.returned) for client, since in others.items()):
@@ -151,16 +158,17 @@ class _Outages:
                 unseen[operation.client] = operation.returned
 
     def _was_away(self, client: int, since: float, until: float) -> bool:
-        """Whether the mount fell silent in that time, while some call waited for a lease."""
-        answers = self._answers[client]
-        times = [since, *answers[bisect.bisect(answers, since) : bisect.bisect(answers, until)], until]
+        """Return whether the mount was silent in this interval while some call waited for a lease."""
+        success_times = self._success_times[client]
+        times = [since, *success_times[bisect.bisect(success_times, since) : bisect.bisect(success_times, until)], until]
         silences = [(start, end) for start, end in itertools.pairwise(times) if end - start > SILENT_S]
-        return any(one.called < end and start < one.returned for start, end in silences for one in self._waits)
+        return any(wait.called < end and start < wait.returned for start, end in silences for wait in self._waits)
 
 
-def _judge(key: str, history: Iterable[Operation], coherent: bool) -> Iterator[Violation]:
-    """The first violation. `states[oldest:]`: those that a look may show."""
+def _check_directory(key: str, history: Iterable[Operation], coherent: bool) -> Iterator[Violation]:
+    """Yield the first violation in one directory's history, if there is one."""
     states: list[Tree] = [{}]
+    # A read may show any state from this index on.
     oldest = 0
     last: Operation | None = None
     for operation in history:
@@ -175,26 +183,26 @@ def _judge(key: str, history: Iterable[Operation], coherent: bool) -> Iterator[V
                 oldest = len(states) - 1
         if operation.op != LOOK or operation.kind != OK:
             continue
-        wrong = [difference(state, *operation.result) for state in states[oldest:]]
-        if "" not in wrong:
+        differences = [difference(state, *operation.result) for state in states[oldest:]]
+        if "" not in differences:
             law = "no mount shows an old state" if coherent else "what is left is a prefix, with all that was synced"
-            yield Violation(law, f"{key}: {wrong[-1]}", tuple(filter(None, (last, operation))))
+            yield Violation(law, f"{key}: {differences[-1]}", tuple(filter(None, (last, operation))))
             return
-        oldest += wrong.index("")
+        oldest += differences.index("")
 
 
-def difference(tree: Tree, names: list[str], found: dict[str, list[Any] | None]) -> str:
-    """What a look shows that is not in this state."""
+def difference(tree: Tree, names: list[str], entries: dict[str, list[Any] | None]) -> str:
+    """Describe the first difference between a read's result and `tree`, or return "" if they match."""
     if sorted(tree) != sorted(names):
         return f"{sorted(names)} are there, and not {sorted(tree)}"
-    for path, raw in found.items():
+    for path, raw in entries.items():
         expected = tree.get(path)
         if raw is None or expected is None:
             if raw is not None or expected is not None:
                 return f"{path!r} is {raw}, and not {expected}"
             continue
         mode, mtime, mark, text = raw
-        shown = Entry(mode, mtime, mark, tuple((letter, count) for letter, count in text))
-        if shown._replace(mtime=shown.mtime if expected.mtime is not None else None) != expected:
-            return f"{path!r} is {shown}, and not {expected}"
+        actual = Entry(mode, mtime, mark, tuple((letter, count) for letter, count in text))
+        if actual._replace(mtime=actual.mtime if expected.mtime is not None else None) != expected:
+            return f"{path!r} is {actual}, and not {expected}"
     return ""

@@ -1,8 +1,8 @@
-"""Numbers that nobody gets twice, and contents that stay as they were.
+"""Checks that numbers are unique, that contents do not change, and that a lock name has one owner.
 
-make    result: the number that it got
-keep    result: whether what is read is what was written
-take    succeeds if it has got the lock that its key names
+make    result: the number that was allocated
+keep    result: whether the data read equals the data written
+take    succeeds if it acquires the lock that its key names
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from jepsen.history import OK, Operation
 
 
 def check_numbers(operations: Iterable[Operation]) -> list[Violation]:
-    """No two `make` have the same result."""
+    """Check that no two `make` operations have the same result."""
     seen: dict[Any, Operation] = {}
     violations = []
     for operation in operations:
@@ -23,13 +23,13 @@ def check_numbers(operations: Iterable[Operation]) -> list[Violation]:
             continue
         other = seen.setdefault(operation.result, operation)
         if other is not operation:
-            what = f"{other.key} and {operation.key} both got {operation.result}"
-            violations.append(Violation("numbers are unique", what, (other, operation)))
+            message = f"{other.key} and {operation.key} both got {operation.result}"
+            violations.append(Violation("numbers are unique", message, (other, operation)))
     return violations
 
 
 def check_kept(operations: Iterable[Operation]) -> list[Violation]:
-    """Every `keep` that was answered found what it should."""
+    """Check that every successful `keep` has read the expected contents."""
     return [
         Violation("contents stay", f"{operation.key} has other contents: {operation.result}", (operation,))
         for operation in operations
@@ -38,7 +38,7 @@ def check_kept(operations: Iterable[Operation]) -> list[Violation]:
 
 
 def check_owners(operations: Iterable[Operation]) -> list[Violation]:
-    """At most one `take` of each key succeeds."""
+    """Check that at most one `take` of each key succeeds."""
     owners: dict[str, Operation] = {}
     return [
         Violation("a name has one owner", f"{operation.value} in {operation.key} has succeeded twice", (first, operation))

@@ -1,4 +1,4 @@
-"""What a checker says: nothing, or what is wrong with the few operations that show it."""
+"""The results of a checker: violations with their evidence, or `Undecided`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from jepsen.history import Operation
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """`law`: which promise, in a few words. `evidence`: the operations that cannot all be true, by the time of their call."""
+    """An anomaly in a history.
+
+    `law` names the violated property, and `what` describes the anomaly. `evidence` has the operations that contradict each
+    other, in invocation order.
+    """
 
     law: str
     what: str
@@ -21,4 +25,4 @@ class Violation:
 
 
 class Undecided(HarnessError):
-    """The search needs more memory than it may take. This is neither a pass nor a violation."""
+    """A checker reached no verdict, because the search is too large or the history proves nothing. Jepsen's `:unknown`."""

@@ -1,12 +1,11 @@
-"""Session guarantees of things that have versions: files that are replaced as a whole, each by one writer, with 1, 2, 3, ...
+"""Checks session guarantees for files that a single writer atomically replaces with versions 1, 2, 3, ...
 
     write    key: the file, value: its version
-    read     result: the version that was found, 0 before the first one, or TORN when it was none as a whole;
-             value `final`: everything is healed
+    read     result: the version that was found, 0 before the first one, or TORN if the contents match no version;
+             value `final` marks a final read, after all faults are healed
 
-Laws: what is read is one version as a whole, and one that was asked for by then. On one mount nobody reads what is older than
-what was written or read there before. When everything is healed, every mount reads what was acknowledged last, or something
-later.
+A read returns one complete version whose write has been invoked. Each mount provides monotonic reads and read-your-writes. A
+final read returns the last acknowledged version or a later one.
 """
 
 from __future__ import annotations
@@ -24,30 +23,30 @@ TORN: Final = "torn"
 
 
 def check(operations: Iterable[Operation], strong: Collection[int] = ()) -> list[Violation]:
-    """`strong`: mounts that are promised more."""
+    """Check each file's history. On the mounts in `strong`, every read must reflect all acknowledged writes."""
     by_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in operations:
         if operation.kind != FAIL:
             by_key[operation.key].append(operation)
-    return [violation for key, history in by_key.items() for violation in _judge(key, history, strong)]
+    return [violation for key, history in by_key.items() for violation in _check_file(key, history, strong)]
 
 
-def _judge(key: str, history: list[Operation], strong: Collection[int]) -> Iterator[Violation]:
-    """`history` by the time of the call. What has returned is learnt before the next call is looked at."""
-    returned: list[tuple[float, int, Operation]] = []
-    newest: dict[int, Operation] = {}  # by mount: what shows the newest version that it must know
-    asked = {0}
+def _check_file(key: str, history: list[Operation], strong: Collection[int]) -> Iterator[Violation]:
+    """Check each read against the operations that completed before its invocation. `history` is in invocation order."""
+    completions: list[tuple[float, int, Operation]] = []
+    newest: dict[int, Operation] = {}  # by mount: the operation with the newest version that it has read or written
+    invoked_versions = {0}
     acknowledged: Operation | None = None
     writes = {write.value: write for write in history if write.op == "write"}
     for number, operation in enumerate(history):
-        while returned and returned[0][0] < operation.called:
-            one = heapq.heappop(returned)[2]
-            if one.client not in newest or _version(one) > _version(newest[one.client]):
-                newest[one.client] = one
-            if one.op == "write" and (acknowledged is None or one.value > acknowledged.value):
-                acknowledged = one
+        while completions and completions[0][0] < operation.called:
+            earlier = heapq.heappop(completions)[2]
+            if earlier.client not in newest or _version(earlier) > _version(newest[earlier.client]):
+                newest[earlier.client] = earlier
+            if earlier.op == "write" and (acknowledged is None or earlier.value > acknowledged.value):
+                acknowledged = earlier
         if operation.op == "write":
-            asked.add(operation.value)
+            invoked_versions.add(operation.value)
         elif operation.kind != OK:
             continue
         elif operation.result == TORN:
@@ -58,22 +57,22 @@ def _judge(key: str, history: list[Operation], strong: Collection[int]) -> Itera
             if operation.result and (write is None or write.called > operation.returned):
                 yield Violation("nothing from nowhere", f"{key} has version {operation.result} too early", (operation,))
                 continue
-            known = newest.get(operation.client)
-            if known is not None and operation.result < _version(known):
-                what = f"{key} went back from {_version(known)} to {operation.result} on mount {operation.client}"
-                yield Violation("a mount never goes back", what, (known, operation))
+            latest = newest.get(operation.client)
+            if latest is not None and operation.result < _version(latest):
+                message = f"{key} went back from {_version(latest)} to {operation.result} on mount {operation.client}"
+                yield Violation("a mount never goes back", message, (latest, operation))
             elif (
                 (operation.value == FINAL or operation.client in strong)
                 and acknowledged is not None
                 and operation.result < acknowledged.value
             ):
-                what = f"{key} is {operation.result}, and {acknowledged.value} was acknowledged"
-                yield Violation("acknowledged is kept", what, (acknowledged, operation))
+                message = f"{key} is {operation.result}, and {acknowledged.value} was acknowledged"
+                yield Violation("acknowledged is kept", message, (acknowledged, operation))
         if operation.kind == OK:
-            heapq.heappush(returned, (operation.returned, number, operation))
+            heapq.heappush(completions, (operation.returned, number, operation))
 
 
 def _version(operation: Operation) -> int:
-    found = operation.value if operation.op == "write" else operation.result
-    assert isinstance(found, int)
-    return found
+    version = operation.value if operation.op == "write" else operation.result
+    assert isinstance(version, int)
+    return version

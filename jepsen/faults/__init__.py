@@ -1,1 +1,1 @@
-"""What breaks a cluster, by what is broken. Each function begins a fault; mending.py ends it, whatever it was."""
+"""The faults, with one module per target. Each function injects one fault, and mending.py heals them all."""

@@ -1,4 +1,4 @@
-"""What a disk does to the files of a node that does not run: bits that change by themselves, writes that are there in part."""
+"""Corrupts the files of a stopped node with bit flips and torn writes."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from keelfs.raft.log.segment import FIRST_RECORD
 
 _BIT: Final = 0x10
 _SECTOR: Final = 512
-_VALUE_MIN, _VALUE_MAX = 16, 1000  # a longer one is in pages of its own
+_VALUE_MIN, _VALUE_MAX = 16, 1000  # LMDB may store longer values in overflow pages, apart from their keys
 
 
 class Unnoticed(ClusterError):
-    """A node works with what is damaged."""
+    """A node failed to detect corruption."""
 
 
 def flip(path: Path, offset: int) -> None:
-    """One bit."""
+    """Flip one bit of the byte at `offset`."""
     with path.open("r+b") as file:
         file.seek(offset)
         (byte,) = file.read(1)
@@ -35,60 +35,69 @@ def flip(path: Path, offset: int) -> None:
 
 
 def flip_log(data: Path, rng: random.Random) -> Path:
-    """In a record of the log that a later one proves to have been durable; its file. (What comes last cannot be told from a
-    write that a crash has torn, and is cut off.) Raises NoEffect."""
+    """Flip a bit in a log record that a later record proves durable, and return the file's path.
+
+    Corruption at the tail of the log would be mistaken for a torn write and truncated. Raises NoEffect.
+    """
     disk = RealDisk()
     identity = load_identity(disk, str(data))
     assert identity is not None
-    places: list[tuple[int, Path, int]] = []
+    records: list[tuple[int, Path, int]] = []
     durable = 0
     for segment in recover(disk, str(data / "wal"), identity.owner).segments:
         for offset, header in segment.records_after(disk, FIRST_RECORD):
-            places.append((header.index, Path(segment.path), offset + header.size // 2))
+            records.append((header.index, Path(segment.path), offset + header.size // 2))
             durable = max(durable, header.durable)
         segment.close(disk)
-    proven = [(path, offset) for index, path, offset in places if index <= durable]
+    proven = [(path, offset) for index, path, offset in records if index <= durable]
     if not proven:
-        raise NoEffect(f"the log in {data} has {len(places)} entries, which is too few")
+        raise NoEffect(f"the log in {data} has {len(records)} entries, which is too few")
     path, offset = rng.choice(proven)
     flip(path, offset)
     return path
 
 
 def tear_log(data: Path, rng: random.Random) -> int:
-    """What the device had taken of a write of new entries when the power went, behind the last one: some of its sectors, and
-    never the whole first entry, so that nobody was told of it. How many bytes; 0 when there is no log, or no room for it."""
+    """Append a torn write to the log, as a power loss may leave, and return the number of bytes written.
+
+    Only some sectors of a new batch are written. Its first entry is always incomplete, so none of it can have been
+    acknowledged. Returns 0 if there is no log, or no room for the batch.
+    """
     disk = RealDisk()
     identity = load_identity(disk, str(data))
-    if identity is None:  # no node has worked there yet
+    if identity is None:  # no node has used this directory yet
         return 0
     segments = recover(disk, str(data / "wal"), identity.owner).segments
     last = segments[-1]
-    path, start, available, before = Path(last.path), last.end, last.size - last.end, last.index_last
+    path = Path(last.path)
+    start = last.end
+    available = last.size - last.end
+    last_index = last.index_last
     entries = [
-        LogEntry(before + 1 + at, last.term_last, rng.randbytes(rng.randint(1, 6000))) for at in range(rng.randint(1, 4))
+        LogEntry(last_index + 1 + number, last.term_last, rng.randbytes(rng.randint(1, 6000)))
+        for number in range(rng.randint(1, 4))
     ]
-    written, offsets = encode_batch(last.tag, entries, before)
+    batch, offsets = encode_batch(last.tag, entries, last_index)
     for segment in segments:
         segment.close(disk)
-    if len(written) > available:
+    if len(batch) > available:
         return 0
-    first_end = start + (offsets[1] if len(offsets) > 1 else len(written))
-    sectors = range(start // _SECTOR, (start + len(written) - 1) // _SECTOR + 1)
+    first_end = start + (offsets[1] if len(offsets) > 1 else len(batch))
+    sectors = range(start // _SECTOR, (start + len(batch) - 1) // _SECTOR + 1)
     missing = {rng.choice([sector for sector in sectors if sector * _SECTOR < first_end])}
     missing.update(sector for sector in sectors if rng.random() < 0.5)
-    landed = 0
+    written_bytes = 0
     with path.open("r+b") as file:
         for sector in sectors:
-            begin, end = max(sector * _SECTOR, start), min((sector + 1) * _SECTOR, start + len(written))
+            begin, end = max(sector * _SECTOR, start), min((sector + 1) * _SECTOR, start + len(batch))
             if sector not in missing:
                 file.seek(begin)
-                landed += file.write(written[begin - start : end - start])
-    return landed
+                written_bytes += file.write(batch[begin - start : end - start])
+    return written_bytes
 
 
 def flip_state(data: Path, rng: random.Random) -> bytes:
-    """In the value of a key, on a page that is as good as before; the key."""
+    """Flip a bit in a random LMDB value, leaving the page's structure intact. Return its key. Raises NoEffect."""
     store = LmdbStore.open(data / "state", create=False, readonly=True)
     try:
         pairs = [(key, value) for key, value in store.scan(b"") if _VALUE_MIN <= len(value) <= _VALUE_MAX]
@@ -97,11 +106,11 @@ def flip_state(data: Path, rng: random.Random) -> bytes:
     key, value = rng.choice(pairs)
     path = data / "state" / "data.mdb"
     content = path.read_bytes()
-    at = content.find(key + value)
-    if at < 0:
+    offset = content.find(key + value)
+    if offset < 0:
         raise NoEffect(f"the value of {key.hex()} is not in one piece in {path}")
-    while at >= 0:  # pages that are free may have it too
-        flip(path, at + len(key) + len(value) - 1)
-        at = content.find(key + value, at + 1)
+    while offset >= 0:  # free pages may hold stale copies, so flip every occurrence
+        flip(path, offset + len(key) + len(value) - 1)
+        offset = content.find(key + value, offset + 1)
     os.sync()
     return key

@@ -12,7 +12,7 @@ from jepsen.faults.fault import Fault
 
 
 def lose_cluster(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """The mounts die with it, so that none repeats a change at the restored cluster."""
+    """Kill and wipe all nodes. Also kill the mounts, so that none retries a change at the restored cluster."""
     nodes.kill(cluster, list(cluster.nodes))
     dead_s = time.monotonic()
     for client in cluster.mounts:

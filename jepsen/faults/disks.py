@@ -1,6 +1,6 @@
-"""Disks of nodes that are full, stand still, fail or lose power, and bits that change on them by themselves.
+"""Disk faults: full disks, stalls, failures, power loss and bit flips.
 
-A node whose disk is damaged is no use: it has to be found out, and is replaced, as an operator would do it.
+A node with a corrupt disk must be detected. It is then replaced, as an operator would do.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from keelfs.admin.node import group_directory
 
 _MIB: Final = 1 << 20
 _TRIES: Final = 3
-_HELD_UP_S: Final = 0.1
+_STALL_MIN_S: Final = 0.1
 
 
 def _fill(cluster: Cluster, names: Sequence[str], rng: random.Random) -> Fault:
-    leave = rng.choice((0, 40 * _MIB))  # below what a node keeps free for deletions
+    free_bytes = rng.choice((0, 40 * _MIB))  # less than a node reserves for deletions
     for name in names:
-        cluster.disks[name].fill(leave)
+        cluster.disks[name].fill(free_bytes)
 
     def effect() -> str:
         free = max(cluster.disks[name].free_bytes for name in names)
@@ -49,15 +49,15 @@ def fill_all(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     return _fill(cluster, list(cluster.nodes), rng)
 
 
-def _sound(cluster: Cluster, names: Sequence[str]) -> list[str]:
-    """Those whose disk another fault has not made read-only: nothing more can be shown on that one."""
+def _writable(cluster: Cluster, names: Sequence[str]) -> list[str]:
+    """Return the nodes whose disks are writable. A further fault would have no visible effect on a read-only disk."""
     return [name for name in names if not cluster.disks[name].read_only]
 
 
 def _stall(cluster: Cluster, names: Sequence[str], rng: random.Random) -> Fault:
-    """Again and again nothing is written for a while; a writer of ours is held up, too."""
-    took_s = [0.0]
-    names = _sound(cluster, names)
+    """Freeze and thaw the disks repeatedly. A probe write measures each stall."""
+    stalls_s = [0.0]
+    names = _writable(cluster, names)
     disks = [cluster.disks[name] for name in names]
     with ThreadPoolExecutor(len(cluster.disks)) as pool:
         for _ in range(rng.randint(3, 6) if disks else 0):
@@ -67,9 +67,9 @@ def _stall(cluster: Cluster, names: Sequence[str], rng: random.Random) -> Fault:
             time.sleep(rng.uniform(0.1, 1.0))
             for disk in disks:
                 disk.thaw()
-            took_s.append(min(write.result() for write in writes))
+            stalls_s.append(min(write.result() for write in writes))
             time.sleep(rng.uniform(0.05, 0.3))
-    return Fault(" ".join(names), lambda: f"a write took {max(took_s):.1f} s" if max(took_s) >= _HELD_UP_S else "")
+    return Fault(" ".join(names), lambda: f"a write took {max(stalls_s):.1f} s" if max(stalls_s) >= _STALL_MIN_S else "")
 
 
 def stall_leader_disk(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
@@ -81,7 +81,7 @@ def stall_disks(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
 
 
 def _hang(cluster: Cluster, name: str) -> Fault:
-    """Nothing is written until the fault is mended."""
+    """Freeze a node's disk until the fault is healed."""
     cluster.disks[name].freeze()
     writer = threading.Thread(target=os.utime, args=[cluster.data(name)], daemon=True)
     writer.start()
@@ -102,7 +102,7 @@ def _fail(cluster: Cluster, name: str) -> Fault:
 
 
 def fail_leader_disk(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """It goes read-only, as Linux does it after an error."""
+    """Inject an error that makes the leader's disk read-only."""
     return _fail(cluster, leader)
 
 
@@ -111,17 +111,17 @@ def fail_follower_disk(cluster: Cluster, leader: str, rng: random.Random) -> Fau
 
 
 def _lose_power(cluster: Cluster, names: Sequence[str], rng: random.Random) -> Fault:
-    """All at the same moment. What was not synced is gone, or is there in part."""
-    names = _sound(cluster, names)
+    """Cut the power of these nodes simultaneously. Unsynced writes are lost or torn."""
+    names = _writable(cluster, names)
     for name in names:
         cluster.disks[name].prepare_witnesses()
     nodes.kill(cluster, names)
     lost = [name for name in names if cluster.disks[name].lose_power()]
-    torn = sum(
+    torn_bytes = sum(
         damage.tear_log(data, rng) for name in names for data in group_directory.chosen(cluster.data(name), None).values()
     )
-    there = f", but for {torn} bytes of the last write" if torn else ""
-    return Fault(" ".join(names), lambda: f"what was not synced is gone{there}" if names and lost == names else "")
+    torn_note = f", except for {torn_bytes} bytes of the last write" if torn_bytes else ""
+    return Fault(" ".join(names), lambda: f"unsynced data was lost{torn_note}" if names and lost == names else "")
 
 
 def lose_power_of_one(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
@@ -137,7 +137,7 @@ def lose_power_of_all(cluster: Cluster, leader: str, rng: random.Random) -> Faul
 
 
 def flip_log(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """A bit of an acknowledged entry, at a follower: it must not start on that."""
+    """Flip a bit of an acknowledged entry in a follower's log. The follower must refuse to start."""
     name = nodes.follower(cluster, leader, rng)
     nodes.kill(cluster, [name])
     file = damage.flip_log(cluster.data(name), rng)
@@ -154,17 +154,17 @@ def flip_log(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
 
 
 def flip_state(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """A bit of a value in the database of a follower: a comparison of the nodes must find it."""
+    """Flip a bit of a value in a follower's database. Comparing the nodes' states must detect it."""
     name = nodes.follower(cluster, leader, rng)
     for _ in range(_TRIES):
         nodes.kill(cluster, [name])
         key = damage.flip_state(cluster.data(name), rng)
         try:
             cluster.nodes[name].start()
-            found = name in cluster.different()
+            is_detected = name in cluster.different()
         except ProgramError:
-            found = True
-        if found:
+            is_detected = True
+        if is_detected:
             membership.replace(cluster, name)
             return Fault(f"{name} {key.hex()}", lambda: "found, and replaced")
-    raise NoEffect("each value that was changed was written anew by the cluster before anybody looked")
+    raise NoEffect("the cluster overwrote each corrupted value before the comparison")

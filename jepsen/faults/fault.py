@@ -1,4 +1,4 @@
-"""A fault that has begun, and how it is seen that it does something: a nemesis that breaks nothing proves nothing."""
+"""An active fault, and the evidence that it has an effect. A nemesis that breaks nothing proves nothing."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from typing import NamedTuple
 from jepsen.cluster import Cluster
 from jepsen.errors import HarnessError
 
-#: Breaks something. Told who led before the first fault: with several at once nobody may lead any more.
-Begin = Callable[[Cluster, str, random.Random], "Fault"]
+#: A function that injects a fault. It gets the name of the leader from before the round, because another fault of the same
+#: round may have left the cluster without one.
+Injector = Callable[[Cluster, str, random.Random], "Fault"]
 
 
 class NoEffect(HarnessError):
@@ -18,9 +19,13 @@ class NoEffect(HarnessError):
 
 
 class Fault(NamedTuple):
-    """`what` was broken. `effect`, asked just before it is mended: what has come of it, "" when nothing has.
-    `lost`: if it promises that all other volumes keep working, those that it stops.
-    `began_s`: if a checker needs the exact moment at which it took effect, that, by the monotonic clock."""
+    """An injected fault.
+
+    - `what` describes its target.
+    - `effect` is called just before healing. It describes the observed effect, or returns "" if there was none.
+    - `lost`, if set, lists the volumes that become unavailable. All others must keep working.
+    - `began_s` is the monotonic time at which the fault took effect, if a checker needs it exactly.
+    """
 
     what: str
     effect: Callable[[], str]
@@ -28,12 +33,14 @@ class Fault(NamedTuple):
     began_s: float | None = None
 
 
-def told(faults: Sequence[Fault]) -> str:
-    """All that was broken together, each with what came of it. Of several, one may be hidden by another: of the packets of a
-    dead node none is lost. Raises NoEffect when nothing came of any."""
+def describe_effects(faults: Sequence[Fault]) -> str:
+    """Describe concurrent faults and their effects. Raises NoEffect if none had an effect.
+
+    One effect is enough, because faults can mask each other: a dead node has no packets to lose.
+    """
     effects = [fault.effect() for fault in faults]
     if not any(effects):
-        raise NoEffect(f"nothing came of it: {'; '.join(fault.what for fault in faults)}")
+        raise NoEffect(f"no effect: {'; '.join(fault.what for fault in faults)}")
     return "; ".join(
         f"{fault.what} ({effect or 'hidden by the others'})" for fault, effect in zip(faults, effects, strict=True)
     )

@@ -1,4 +1,4 @@
-"""Nodes that are added, removed and replaced while programs work."""
+"""Membership faults: nodes are added, removed and replaced under load."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
 
 
-def _with_members(cluster: Cluster, what: str) -> Fault:
-    """The fault is that these are the members now."""
+def _with_members(cluster: Cluster, description: str) -> Fault:
+    """Return a fault that counts as effective if the voters match the current `cluster.nodes`."""
     expected = set(cluster.nodes)
 
     def effect() -> str:
         voters = membership.voters(cluster)
         return f"the members are {' '.join(sorted(voters))}" if voters == expected else ""
 
-    return Fault(what, effect)
+    return Fault(description, effect)
 
 
 def replace_node(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """It dies with its disk, and comes back with an empty one."""
+    """Kill a random node, and add it again with an empty disk."""
     name = rng.choice(sorted(cluster.nodes))
     membership.replace(cluster, name)
     return _with_members(cluster, name)
@@ -33,7 +33,7 @@ def add_node(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
 
 
 def swap_node(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """A new one comes, then an old one goes, which may be the leader."""
+    """Add the spare node, and then remove a random old node, which may be the leader."""
     name = rng.choice(sorted(cluster.nodes))
     membership.add(cluster, cluster.spare)
     membership.remove(cluster, name)

@@ -1,4 +1,4 @@
-"""A mirror that dies, stands still, or cannot reach its source. Who reads there waits, and sees nothing older afterwards."""
+"""Faults that kill, pause or partition a mirror. Its readers may block, but their reads must stay monotonic."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import signal
 
 from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
-from jepsen.faults.networks import caught
+from jepsen.faults.networks import packet_fault
 from jepsen.mirror import Mirror
 
 
@@ -24,12 +24,12 @@ def kill_mirror(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
 
 def freeze_mirror(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     mirror = _mirror(cluster)
-    mirror.program.tell(signal.SIGSTOP)
-    return Fault(mirror.name, lambda: "stands still" if mirror.program.stopped else "")
+    mirror.program.send_signal(signal.SIGSTOP)
+    return Fault(mirror.name, lambda: "paused" if mirror.program.stopped else "")
 
 
 def cut_mirror(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """From its source; clients still reach it."""
+    """Partition the mirror from its source. Clients still reach it."""
     mirror = _mirror(cluster)
     cluster.lab.cut(mirror.name, cluster.nodes)
-    return caught(cluster, f"{mirror.name} | {' '.join(cluster.nodes)}")
+    return packet_fault(cluster, f"{mirror.name} | {' '.join(cluster.nodes)}")

@@ -1,4 +1,4 @@
-"""Nodes that die, stand still, or are restarted."""
+"""Process faults: nodes are killed, paused or restarted."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def majority(cluster: Cluster, rng: random.Random) -> list[str]:
 
 
 def kill(cluster: Cluster, names: Sequence[str]) -> Fault:
-    """All at the same moment."""
+    """Kill these nodes simultaneously."""
     for name in names:
-        cluster.nodes[name].tell(signal.SIGKILL)
+        cluster.nodes[name].send_signal(signal.SIGKILL)
     for name in names:
         cluster.nodes[name].wait()
     return Fault(" ".join(names), lambda: "" if any(cluster.nodes[name].runs for name in names) else "dead")
@@ -45,13 +45,13 @@ def kill_all(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
 
 
 def restart_leader(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """Politely, as an upgrade does."""
+    """Stop the leader gracefully, as an upgrade does. Healing starts it again."""
     code = cluster.nodes[leader].stop()
     return Fault(leader, lambda: f"ended with exit code {code}")
 
 
 def restart_all(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """One after the other; each is back before the next one ends."""
+    """Do a rolling restart: each node is ready again before the next one stops."""
     before = cluster.pids()
     for name, node in cluster.nodes.items():
         node.stop()
@@ -62,8 +62,8 @@ def restart_all(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
 
 
 def _freeze(cluster: Cluster, name: str) -> Fault:
-    cluster.nodes[name].tell(signal.SIGSTOP)
-    return Fault(name, lambda: "stands still" if cluster.nodes[name].stopped else "")
+    cluster.nodes[name].send_signal(signal.SIGSTOP)
+    return Fault(name, lambda: "paused" if cluster.nodes[name].stopped else "")
 
 
 def freeze_leader(cluster: Cluster, leader: str, rng: random.Random) -> Fault:

@@ -1,4 +1,4 @@
-"""An object store that refuses, is slow, stands still, or breaks connections."""
+"""Object store faults: errors, slow responses, stalls and dropped connections."""
 
 from __future__ import annotations
 
@@ -9,27 +9,29 @@ from jepsen.cluster import Cluster
 from jepsen.faults.fault import Fault
 
 
-def _trouble(cluster: Cluster, kind: str, what: str) -> Fault:
+def _inject(cluster: Cluster, kind: str, description: str) -> Fault:
     store = cluster.store
     assert store is not None
-    before = store.met
-    store.trouble(kind)
-    return Fault(what, lambda: f"{store.met - before} requests" if store.met > before else "")
+    before = store.affected_requests
+    store.set_fault(kind)
+    return Fault(
+        description, lambda: f"{store.affected_requests - before} requests" if store.affected_requests > before else ""
+    )
 
 
 def store_refuses(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """Half of all requests get an error, and half of those have been executed."""
-    return _trouble(cluster, object_server.ERRORS, "503 Slow Down")
+    """Fail half of all requests. Half of the failed requests still take effect."""
+    return _inject(cluster, object_server.ERRORS, "503 Slow Down")
 
 
 def store_is_late(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    return _trouble(cluster, object_server.LATE, "answers come up to 1.5 s later")
+    return _inject(cluster, object_server.LATE, "answers come up to 1.5 s later")
 
 
 def store_stalls(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """No answer comes until it is mended."""
-    return _trouble(cluster, object_server.STALLS, "no answers")
+    """Block all requests until the fault is healed."""
+    return _inject(cluster, object_server.STALLS, "no answers")
 
 
 def store_breaks_off(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    return _trouble(cluster, object_server.BROKEN, "connections end without an answer")
+    return _inject(cluster, object_server.BROKEN, "connections end without an answer")

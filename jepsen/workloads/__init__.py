@@ -1,4 +1,4 @@
-"""Workloads, one a file. `WORKLOADS` is the table that `python -m jepsen list` shows."""
+"""The workloads, one per module. `WORKLOADS` is the table that `python -m jepsen list` shows."""
 
 from __future__ import annotations
 
@@ -53,28 +53,28 @@ _ALL: Final[tuple[Workload, ...]] = (
     RestoresWorkload(),
 )
 WORKLOADS: Final = {workload.name: workload for workload in _ALL}
-#: Those that write more than names and attributes: what happens to the object store matters to them.
+#: Workloads that write file data, and so are affected by faults of the object store.
 WITH_DATA: Final = (
     *("appends", "versions", "unlinked", "coherence", "crash-order"),
     *("closed-files", "models", "snapshots", "junctions", "restores"),
 )
-#: Those with several volumes, and where each is. They keep directories open, so their mounts must live.
+#: Workloads with several volumes, and each volume's path. They keep directories open, so their mounts must not be killed.
 VOLUMES: Final = {"junctions": junctions.PLACES}
-#: The fewest processes on a mount, if not one.
+#: The minimum number of processes per mount. The default is one.
 PROCESSES: Final = {"junctions": junctions.PROCESSES}
-#: Those that depend on the first Raft group's ports or changelog, so their volume stays there.
+#: Workloads that depend on the first Raft group's ports or changelog, so their volume stays there.
 IN_FIRST_GROUP: Final = ("calls", "changes", "mirrors")
-#: Those whose promise holds beyond the end of a session, but only while the mount lives.
+#: Workloads whose guarantee survives the expiry of a session, but not the death of a mount.
 WITH_ABSENCES: Final = ("closed-files",)
-#: Those whose promise ends when a mount dies.
+#: Workloads whose guarantee does not survive the death of a mount.
 WITH_LIVE_MOUNTS: Final = ("lock-names",)
-#: Those whose checker knows what a restore of the cluster may lose. It also gets the faults that are such losses.
+#: Workloads whose checker allows for the data loss of a restore. It also receives the nemesis's operations.
 WITH_RESTORES: Final = ("restores",)
-#: Those whose mounts are in a cache group.
+#: Workloads whose mounts are in a cache group.
 WITH_GROUP: Final = ("models",)
-#: Those whose volume has a trash. They mount all of it.
+#: Workloads whose volume has a trash. They mount the whole volume.
 WITH_TRASH: Final = ("times",)
-#: How many mounts a workload has, by the seed, if not two. With four, two share a node.
+#: The numbers of mounts from which the seed chooses. The default is two. With four mounts, two share a node.
 MOUNTS: Final = {"coherence": (3, 4)}
-#: How each mount of a workload reads at the mirror, "" for one at the cluster itself, where not all are that.
+#: For workloads with a mirror, each mount's consistency level. "" is a mount of the source cluster.
 CONSISTENCY: Final = {"mirrors": mirrors.CONSISTENCY}

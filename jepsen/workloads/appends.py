@@ -1,4 +1,4 @@
-"""One file to which all processes append lines, each under a lock of the file."""
+"""The appends workload: all processes append lines to one file, under a file lock."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from jepsen.checkers import sequence
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
 LOG: Final = "log"
 
@@ -21,21 +21,21 @@ class AppendsWorkload:
     def prepare(self, root: Path) -> None:
         (root / LOG).touch()
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         def step() -> None:
-            name = hands.name()
-            hands.ask("append", LOG, name, lambda: append(root / LOG, name))
+            name = recorder.name()
+            recorder.invoke("append", LOG, name, lambda: append(root / LOG, name))
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        hands.ask("read", LOG, None, lambda: (root / LOG).read_text(errors="replace").split("\n")[:-1], changes=False)
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        recorder.invoke("read", LOG, None, lambda: (root / LOG).read_text(errors="replace").split("\n")[:-1], changes=False)
 
     check = staticmethod(sequence.check)
 
 
 def append(path: Path, line: str) -> None:
-    """Acknowledged when the file is closed: then the line is stored."""
+    """Durably append a line while holding the file's lock."""
     fd = os.open(path, os.O_WRONLY | os.O_APPEND)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX)

@@ -1,4 +1,4 @@
-"""Coins, files of one size, are moved between directories that have quotas."""
+"""The bank workload: coins, which are files of equal size, move between directories with quotas."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from jepsen.checkers.models import Place
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
 from jepsen.workloads.renames import move
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
 BANK: Final = "bank"
 ACCOUNTS: Final = ("a", "b", "c", "d")
@@ -28,7 +28,7 @@ _USED: Final = "keel.rsize"
 
 class BankWorkload:
     name = "bank"
-    promise = "What is moved between directories with quotas keeps its sum, and no quota is ever passed."
+    promise = "Moving files between directories with quotas preserves the total usage, and never exceeds a quota."
 
     def prepare(self, root: Path) -> None:
         for account in ACCOUNTS:
@@ -38,15 +38,15 @@ class BankWorkload:
         for number in range(COINS):
             (root / ACCOUNTS[number % len(ACCOUNTS)] / f"c{number}").write_bytes(b"." * COIN_BYTES)
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         def step() -> None:
-            if hands.rng.random() < 0.3:
-                balance(root, hands.rng.choice((BANK, *ACCOUNTS)), hands)
+            if recorder.rng.random() < 0.3:
+                balance(root, recorder.rng.choice((BANK, *ACCOUNTS)), recorder)
                 return
-            coin = f"c{hands.rng.randrange(COINS)}"
-            source, target = hands.rng.sample(ACCOUNTS, 2)
+            coin = f"c{recorder.rng.randrange(COINS)}"
+            source, target = recorder.rng.sample(ACCOUNTS, 2)
             refusals = errno.ENOENT, errno.EEXIST, errno.EDQUOT
-            hands.ask(
+            recorder.invoke(
                 "move",
                 coin,
                 [source, target],
@@ -57,11 +57,11 @@ class BankWorkload:
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        balance(root, BANK, hands)
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        balance(root, BANK, recorder)
         for account in ACCOUNTS:
-            balance(root, account, hands)
-            hands.ask("count", account, None, partial(held, root / account), changes=False)
+            balance(root, account, recorder)
+            recorder.invoke("count", account, None, partial(count_bytes, root / account), changes=False)
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
         violations = accounts.check(operations, BANK, COINS * COIN_BYTES, dict.fromkeys(ACCOUNTS, LIMIT_BYTES))
@@ -71,11 +71,11 @@ class BankWorkload:
         return violations
 
 
-def held(account: Path) -> int:
-    """What its coins take, by counting them."""
+def count_bytes(account: Path) -> int:
+    """Return the bytes in an account, by counting its coins."""
     return len(os.listdir(account)) * COIN_BYTES
 
 
-def balance(root: Path, key: str, hands: Hands) -> None:
+def balance(root: Path, key: str, recorder: Recorder) -> None:
     path = root if key == BANK else root / key
-    hands.ask("balance", key, None, lambda: int(os.getxattr(path, _USED)), changes=False)
+    recorder.invoke("balance", key, None, lambda: int(os.getxattr(path, _USED)), changes=False)

@@ -1,7 +1,6 @@
-"""The metadata service without a mount: extended attributes over the client's own line to it, one session for each process.
+"""The operations of the `register` workload, sent directly to the metadata service instead of through the kernel.
 
-What `register` asks through the kernel is asked here as programs ask that use the service directly. A mount is needed only to
-make the files.
+Each process has its own session. A mount is needed only to create the files.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from jepsen.checkers import linearizable
 from jepsen.checkers.models import Register
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 from keelfs.base.errors import FsError
 from keelfs.changes import target_url
 from keelfs.client.session.meta_client import MetaClient
@@ -42,23 +41,23 @@ class CallsWorkload:
         for number in range(FILES):
             (root / f"f{number}").touch()
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         inodes = _inodes(root)
         client = _connected(root)
-        reader = hands.process == 0
+        reader = recorder.process == 0
 
         def step() -> None:
-            file = hands.rng.choice(sorted(inodes))
-            op = "get" if reader else hands.rng.choice(_OPS)
-            value = hands.name() if op in _FLAGS else None
-            hands.ask(op, file, value, lambda: call(client, inodes[file], op, value), changes=op != "get")
+            file = recorder.rng.choice(sorted(inodes))
+            op = "get" if reader else recorder.rng.choice(_OPS)
+            value = recorder.name() if op in _FLAGS else None
+            recorder.invoke(op, file, value, lambda: call(client, inodes[file], op, value), changes=op != "get")
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
+    def finish(self, root: Path, recorder: Recorder) -> None:
         client = _connected(root)
         for file, ino in _inodes(root).items():
-            hands.ask("get", file, None, functools.partial(call, client, ino, "get", None), changes=False)
+            recorder.invoke("get", file, None, functools.partial(call, client, ino, "get", None), changes=False)
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
         return linearizable.check(operations, Register())
@@ -70,7 +69,7 @@ def _inodes(root: Path) -> dict[str, int]:
 
 @functools.cache
 def _loop() -> asyncio.AbstractEventLoop:
-    """Of all clients of this process, in a thread of its own."""
+    """Return the event loop that all clients in this process share. It runs in its own thread."""
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="calls", daemon=True).start()
     return loop
@@ -87,7 +86,7 @@ def _connected(root: Path) -> MetaClient:
 
 
 def call(client: MetaClient, ino: int, op: str, value: str | None) -> Any:
-    """As the calls of `register`; a refusal that says something about the state is an answer. Raises OSError."""
+    """Run a register operation. A failed precondition is a result, not an error, as in `register`. Raises OSError."""
     if op == "get":
         request = pb.Request(getxattr=pb.GetXattr(ino=ino, name=_NAME, cred=_ROOT))
     elif op == "remove":
@@ -97,17 +96,17 @@ def call(client: MetaClient, ino: int, op: str, value: str | None) -> Any:
         change = pb.SetXattr(ino=ino, name=_NAME, value=value.encode(), flags=_FLAGS[op], cred=_ROOT)
         request = pb.Request(setxattr=change)
 
-    async def ask() -> str:
-        """A response shares its frame's memory, so what is wanted of it is taken at once."""
+    async def send() -> str:
+        """Send the request, and copy the data at once, because a response shares its frame's memory."""
         response = await (client.read(request) if op == "get" else client.change(request))
         return response.data.decode()
 
     try:
-        found = _wait(ask())
+        data = _wait(send())
     except FsError as error:
         if error.errno == _REFUSALS.get(op):
             return False
         if op == "get" and error.errno == errno.ENODATA:
             return None
         raise OSError(error.errno, str(error)) from error
-    return found if op == "get" else None if op == "set" else True
+    return data if op == "get" else None if op == "set" else True

@@ -1,4 +1,4 @@
-"""The changelog: one process follows a directory, always anew from where it was, while the others make files in it."""
+"""The changelog workload: one process follows a directory, repeatedly resuming its stream, while the others create files."""
 
 from __future__ import annotations
 
@@ -11,78 +11,82 @@ from pathlib import Path
 from typing import Final
 
 from jepsen.checkers import stream
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 from keelfs.base.errors import ClientError
 from keelfs.changes import Changes, Position, target_url
 from keelfs.mount_client import calls_for
 
 STREAM: Final = "changelog"
 _BEGIN: Final = Position(0)
-#: No node tells anything now; a program would ask again, and so does this one.
-_NOBODY: Final = errno.EHOSTUNREACH
-#: On a full disk the oldest records go first.
+#: No node is serving the changelog at the moment. The reader retries, as a real program would.
+_UNAVAILABLE: Final = errno.EHOSTUNREACH
+#: The oldest records were trimmed, as happens on a full disk.
 _TRIMMED: Final = errno.ERANGE
 _PAUSE_S: Final = 0.2
-_MAKING: Final = ("create", "mknod")
+_CREATE_OPS: Final = ("create", "mknod")
 
 
 class ChangesWorkload:
     name = "changes"
-    promise = "Whoever follows the changelog is told every change once, in order, whatever node tells it."
+    promise = "A reader of the changelog receives every change once and in order, from any node."
 
     def prepare(self, root: Path) -> None:
-        """Nothing is needed."""
+        """No setup is needed."""
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         position = _BEGIN
 
         def make() -> None:
-            name = hands.name()
-            hands.ask("append", STREAM, name, lambda: os.mknod(root / name))
+            name = recorder.name()
+            recorder.invoke("append", STREAM, name, lambda: os.mknod(root / name))
 
         def follow() -> None:
             nonlocal position
-            reached = [position]
-            # Often in the middle of an entry of the log.
-            most = hands.rng.choice((5, 50, 10_000))
-            if hands.ask("follow", STREAM, str(position), lambda: told(root, reached, most), (_NOBODY,), changes=False).ok:
-                position = reached[0]
+            cursor = [position]
+            # The small limits often end a read in the middle of a log entry.
+            limit = recorder.rng.choice((5, 50, 10_000))
+            if recorder.invoke(
+                "follow", STREAM, str(position), lambda: read_creations(root, cursor, limit), (_UNAVAILABLE,), changes=False
+            ).ok:
+                position = cursor[0]
             time.sleep(_PAUSE_S)
 
-        return follow if (hands.client, hands.process) == (0, 0) else make
+        return follow if (recorder.client, recorder.process) == (0, 0) else make
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        whole = hands.ask("read", STREAM, None, lambda: told(root, [_BEGIN], 1 << 30), (_TRIMMED,), changes=False)
-        if not whole.ok:
-            hands.ask("tail", STREAM, None, lambda: told(root, [oldest(root)], 1 << 30), changes=False)
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        full_read = recorder.invoke(
+            "read", STREAM, None, lambda: read_creations(root, [_BEGIN], 1 << 30), (_TRIMMED,), changes=False
+        )
+        if not full_read.ok:
+            recorder.invoke("tail", STREAM, None, lambda: read_creations(root, [oldest(root)], 1 << 30), changes=False)
 
     check = staticmethod(stream.check)
 
 
-def told(root: Path, reached: list[Position], most: int) -> list[list[object]]:
-    """What was made since `reached`, which is moved on. Raises OSError."""
-    found: list[list[object]] = []
+def read_creations(root: Path, cursor: list[Position], limit: int) -> list[list[object]]:
+    """Return [position, name] for up to `limit` files created after `cursor[0]`, and advance the cursor. Raises OSError."""
+    creations: list[list[object]] = []
     try:
         url = target_url(os.fspath(root))
         client = calls_for(str(url), "")
-        with Changes(client, volume=url.volume, path=url.subdir, after=reached[0], done=True, once=True) as changes:
+        with Changes(client, volume=url.volume, path=url.subdir, after=cursor[0], done=True, once=True) as changes:
             for change in changes:
-                reached[0] = change.position
-                if change.op in _MAKING and change.path is not None:
-                    found.append([list(change.position), os.path.basename(change.path).decode()])
-                if len(found) >= most:
+                cursor[0] = change.position
+                if change.op in _CREATE_OPS and change.path is not None:
+                    creations.append([list(change.position), os.path.basename(change.path).decode()])
+                if len(creations) >= limit:
                     break
             else:
-                reached[0] = changes.position or reached[0]
+                cursor[0] = changes.position or cursor[0]
     except ClientError as error:
-        raise OSError(error.errno or _NOBODY, str(error)) from error
-    return found
+        raise OSError(error.errno or _UNAVAILABLE, str(error)) from error
+    return creations
 
 
 def oldest(root: Path) -> Position:
-    """Where the changes begin that are still kept. Raises OSError."""
+    """Return the position just before the oldest retained change. Raises OSError."""
     try:
         with contextlib.closing(calls_for(str(target_url(os.fspath(root))), "")) as client:
             return Position(client.changelog_stat().first - 1)
     except ClientError as error:
-        raise OSError(_NOBODY, str(error)) from error
+        raise OSError(_UNAVAILABLE, str(error)) from error

@@ -1,4 +1,4 @@
-"""What one mount changes, another one shows at once: names, attributes, sizes and contents."""
+"""The coherence workload: changes of names, attributes, sizes and contents must be visible on other mounts at once."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from jepsen.checkers import trees
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
 from jepsen.workloads.trees import Place, Program, mounts
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
 _SHARED: Final = "shared"
-_LONGEST: Final = 30  # changes in one place
-_LOOKS: Final = (0.05, 0.3, 0.9)  # after so many of the changes; a new directory stays leased until somebody looks
+_CHANGES_MAX: Final = 30  # per directory
+_READ_CHANCES: Final = (0.05, 0.3, 0.9)  # after each change; a new directory stays leased until another mount reads it
 
 
 class CoherenceWorkload:
@@ -25,48 +25,53 @@ class CoherenceWorkload:
     def prepare(self, root: Path) -> None:
         (root / _SHARED).mkdir()
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
-        rng = hands.rng
-        on = {client: (hands.on(client), path) for client, path in mounts(root).items()}
-        program, places, home, looks = Program("", rng), dict[int, Place](), hands.client, 0.0
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        rng = recorder.rng
+        clients = {client: (recorder.on(client), path) for client, path in mounts(root).items()}
+        program = Program("", rng)
+        places: dict[int, Place] = {}
+        home = recorder.client
+        read_chance = 0.0
 
-        def leave() -> None:
+        def close_places() -> None:
             while places:
                 places.popitem()[1].close()
 
         def begin() -> None:
-            """In a new directory or among others, on this mount or another one."""
-            nonlocal program, places, home, looks
-            leave()
-            keeps_open = rng.random() < 0.5  # not always: an exclusive lease leaves out files that are open elsewhere
-            program, home, looks = Program(hands.name(), rng), rng.choice(sorted(on)), rng.choice(_LOOKS)
+            """Start a new series of changes on a random mount, in a new directory or in the shared one."""
+            nonlocal program, places, home, read_chance
+            close_places()
+            keeps_open = rng.random() < 0.5  # not always, because exclusive leases exclude files that are open elsewhere
+            program = Program(recorder.name(), rng)
+            home = rng.choice(sorted(clients))
+            read_chance = rng.choice(_READ_CHANCES)
             shared = _SHARED if rng.random() < 0.3 else ""
             places = {
-                client: Place(path, program.key, shared=shared, keeps_open=keeps_open) for client, (_, path) in on.items()
+                client: Place(path, program.key, shared=shared, keeps_open=keeps_open) for client, (_, path) in clients.items()
             }
-            if not shared and not program.change(on[home][0], places[home], "mkdir", "").ok:
+            if not shared and not program.change(clients[home][0], places[home], "mkdir", "").ok:
                 places = {}
 
         def step() -> None:
-            if not places or program.count > _LONGEST:
+            if not places or program.count > _CHANGES_MAX:
                 begin()
                 return
-            client = home if rng.random() < 0.95 else rng.choice(sorted(on))
+            client = home if rng.random() < 0.95 else rng.choice(sorted(clients))
             op, value = program.next()
-            if not program.change(on[client][0], places[client], op, *value).ok:
-                leave()
-            elif rng.random() < looks:
-                other = rng.choice([other for other in on if other != client] or [client])
+            if not program.change(clients[client][0], places[client], op, *value).ok:
+                close_places()
+            elif rng.random() < read_chance:
+                other = rng.choice([other for other in clients if other != client] or [client])
                 touched = [name for name in value if isinstance(name, str) and (name == value[0] or op == "rename")]
-                more = rng.sample(sorted(program.tree), min(1, len(program.tree)))
-                look = partial(places[other].look, list(dict.fromkeys([*reversed(touched), *more])))
-                if not on[other][0].ask(trees.LOOK, program.key, touched, look, changes=False).ok:
+                extra = rng.sample(sorted(program.tree), min(1, len(program.tree)))
+                look = partial(places[other].look, list(dict.fromkeys([*reversed(touched), *extra])))
+                if not clients[other][0].invoke(trees.LOOK, program.key, touched, look, changes=False).ok:
                     places[other].close()
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        """Everything was looked at."""
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        """No final reads are needed."""
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
         return trees.check(operations, coherent=True)

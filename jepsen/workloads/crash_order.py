@@ -1,4 +1,4 @@
-"""What a mount has done in a directory of its own, as others find it after the mount has died."""
+"""The crash-order workload: a mount changes its own directories, and other mounts read them after it has crashed."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from jepsen.checkers import trees
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
 from jepsen.workloads.trees import Place, Program, mounts
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
-_LONGEST: Final = 400  # changes in one directory
+_CHANGES_MAX: Final = 400  # per directory
 _BURSTS: Final = (1, 5, 40)
-_SYNCS: Final = 0.02
+_SYNC_CHANCE: Final = 0.02
 
 
 class CrashOrderWorkload:
@@ -24,54 +24,56 @@ class CrashOrderWorkload:
     promise = "A mount that dies leaves a prefix of what it has done in its directories, with everything before the last fsync."
 
     def prepare(self, root: Path) -> None:
-        """Nothing is needed."""
+        """No setup is needed."""
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
-        rng = hands.rng
-        others = [(hands.on(client), path) for client, path in mounts(root).items() if client != hands.client] or [
-            (hands, root)
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        rng = recorder.rng
+        others = [(recorder.on(client), path) for client, path in mounts(root).items() if client != recorder.client] or [
+            (recorder, root)
         ]
         program, place = Program("", rng), Place(root, "")
 
-        def changed() -> bool:
-            """Whether this directory can be used further."""
+        def change_once() -> bool:
+            """Make one change, and return whether to continue in this directory."""
             if not program.tree:
                 op, value = "mkdir", [""]
-            elif rng.random() < _SYNCS:
+            elif rng.random() < _SYNC_CHANCE:
                 op, value = trees.SYNC, [rng.choice(sorted(program.tree))]
             else:
                 op, value = program.next()
-            return program.change(hands, place, op, *value).ok and program.count < _LONGEST
+            return program.change(recorder, place, op, *value).ok and program.count < _CHANGES_MAX
 
         def step() -> None:
-            """Many changes at once, so that some are not sent yet when the mount dies."""
+            """Make a burst of changes, so that some are still unsent when the mount dies."""
             nonlocal program, place
             if not program.tree:
-                program = Program(hands.name(), rng)
+                program = Program(recorder.name(), rng)
                 place = Place(root, program.key)
-            if not all(changed() for _ in range(rng.choice(_BURSTS))):
+            if not all(change_once() for _ in range(rng.choice(_BURSTS))):
                 look(*rng.choice(others), program.key)
                 program.tree = {}
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
+    def finish(self, root: Path, recorder: Recorder) -> None:
         for key in sorted(os.listdir(root)):
-            look(hands, root, key)
+            look(recorder, root, key)
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
         return trees.check(operations, coherent=False)
 
 
-def look(hands: Hands, root: Path, key: str) -> None:
-    """At everything in one directory."""
-    hands.ask(trees.LOOK, key, None, partial(contents_of, Place(root, key)), changes=False)
+def look(recorder: Recorder, root: Path, key: str) -> None:
+    """Read a whole directory, and record the result."""
+    recorder.invoke(trees.LOOK, key, None, partial(contents_of, Place(root, key)), changes=False)
 
 
 def contents_of(place: Place) -> list[Any]:
-    """Look until two looks in a row agree. A look takes many calls, and the late changes of a mount that was cut off can arrive
-    between two of them. Raises OSError."""
-    last = place.look([])
-    while (now := place.look(last[0])) != last:
-        last = now
-    return last
+    """Read the directory until two consecutive reads agree, and return the result.
+
+    A read takes many system calls, between which the late changes of a partitioned mount can arrive. Raises OSError.
+    """
+    previous = place.look([])
+    while (current := place.look(previous[0])) != previous:
+        previous = current
+    return previous

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from jepsen.grpc_client import GrpcClient
 from jepsen.workloads import register
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 from keelfs.changes import target_url
 from keelfs.config.target import admin_address
 
@@ -36,28 +36,28 @@ class GrpcWorkload(register.RegisterWorkload):
     name = "grpc"
     promise = "Calls of the Meta service are linearizable, also with mounts, and a retried change takes effect once."
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
-        rng, role = hands.rng, hands.process % len(_ROLES)
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        rng, role = recorder.rng, recorder.process % len(_ROLES)
         registers = _Registers(root, is_forgetful=role == _FORGETFUL)
 
         def step() -> None:
             key = rng.choice(_LINKS + _XATTRS)
             op = "get" if role == _READER else rng.choice(_LINK_OPS if key in _LINKS else _XATTR_OPS)
-            value = None if op in ("get", "remove") else hands.name()
+            value = None if op in ("get", "remove") else recorder.name()
             if role == _ALSO_ON_MOUNT and key in _XATTRS and rng.choice((True, False)):
                 file, name = key.split("/")
                 call = partial(register.CALLS[op], root / file, name, value)
-                hands.ask(op, key, value, call, changes=op != "get", one_call=True)
+                recorder.invoke(op, key, value, call, changes=op != "get", one_call=True)
             else:
-                hands.ask(op, key, value, partial(registers.apply, op, key, value or ""), changes=op != "get")
+                recorder.invoke(op, key, value, partial(registers.apply, op, key, value or ""), changes=op != "get")
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        super().finish(root, hands)
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        super().finish(root, recorder)
         registers = _Registers(root, is_forgetful=False)
         for key in _LINKS + _XATTRS:
-            hands.ask("get", key, None, partial(registers.apply, "get", key, ""), changes=False)
+            recorder.invoke("get", key, None, partial(registers.apply, "get", key, ""), changes=False)
 
 
 class _Registers:

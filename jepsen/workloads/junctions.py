@@ -1,7 +1,7 @@
 """One tree of three volumes, which begin in different Raft groups. Several other workloads run in each.
 
-Each process stays in one volume, through a directory that it has open, as a shell does with its working directory. So it needs
-no other volume's group. One more process on each mount tries to rename and link across the junctions.
+Each process stays in one volume through an open directory, like a shell's working directory, so it does not depend on the other
+volumes' Raft groups. One more process on each mount tries to rename and link across the junctions.
 
 A key is VOLUME/WORKLOAD/KEY, with the key of that workload.
 """
@@ -26,12 +26,12 @@ from jepsen.workloads.names import NamesWorkload
 from jepsen.workloads.numbers import NumbersWorkload
 from jepsen.workloads.unlinked import UnlinkedWorkload
 from jepsen.workloads.versions import VersionsWorkload
-from jepsen.workloads.workload import Hands, Workload
+from jepsen.workloads.workload import Recorder, Workload
 
-#: Where each volume is, from the root of a mount. The last junction is in an attached volume.
+#: Each volume's path, relative to the root of a mount. The last junction is inside an attached volume.
 PLACES: Final = {"main": "", "second": "second", "third": "second/third"}
 PROCESSES: Final = len(PLACES) + 1
-ACROSS: Final = "across"  # in the place of a volume
+ACROSS: Final = "across"  # replaces VOLUME in the keys of operations across junctions
 _ALL: Final[tuple[Workload, ...]] = (
     AppendsWorkload(),
     LocksWorkload(),
@@ -41,12 +41,12 @@ _ALL: Final[tuple[Workload, ...]] = (
     VersionsWorkload(),
 )
 _PARTS: Final = {part.name: part for part in _ALL}
-#: The error, the links of the source afterwards, and whether the target exists.
+#: The expected results: the error, the source's link count afterwards, and whether the target exists.
 _REFUSED: Final = {"rename": ["EXDEV", 1, False], "link": ["EXDEV", 1, False], "rename-directory": ["EXDEV", 2, False]}
 
 
 def volume_of(operation: Operation) -> str:
-    """Or ACROSS."""
+    """Return the name of the operation's volume, or ACROSS."""
     return operation.key.partition("/")[0]
 
 
@@ -65,25 +65,25 @@ class JunctionsWorkload:
                 (_top(root, volume) / name).mkdir()
                 part.prepare(_top(root, volume) / name)
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
-        volume = (*PLACES, ACROSS)[hands.process % PROCESSES]
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        volume = (*PLACES, ACROSS)[recorder.process % PROCESSES]
         if volume == ACROSS:
-            return partial(_cross, root, hands)
+            return partial(_cross, root, recorder)
         top = Path(f"/proc/self/fd/{os.open(_top(root, volume), os.O_RDONLY | os.O_DIRECTORY)}")
-        steps = [(name, part.program(top / name, hands)) for name, part in _PARTS.items()]
+        steps = [(name, part.program(top / name, recorder)) for name, part in _PARTS.items()]
 
         def step() -> None:
-            name, chosen = hands.rng.choice(steps)
-            hands.prefix = f"{volume}/{name}/"
-            chosen()
+            name, part_step = recorder.rng.choice(steps)
+            recorder.prefix = f"{volume}/{name}/"
+            part_step()
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
+    def finish(self, root: Path, recorder: Recorder) -> None:
         for volume in PLACES:
             for name, part in _PARTS.items():
-                hands.prefix = f"{volume}/{name}/"
-                part.finish(_top(root, volume) / name, hands)
+                recorder.prefix = f"{volume}/{name}/"
+                part.finish(_top(root, volume) / name, recorder)
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
         parts: dict[tuple[str, str], list[Operation]] = defaultdict(list)
@@ -93,19 +93,21 @@ class JunctionsWorkload:
             if volume != ACROSS:
                 parts[volume, name].append(replace(operation, key=key))
             elif operation.kind == OK and operation.result != _REFUSED[operation.op]:
-                what = f"{operation.op} from {name} to {key} gave {operation.result}"
-                violations.append(Violation("nothing crosses a junction", what, (operation,)))
-        for (volume, name), own in parts.items():
+                message = f"{operation.op} from {name} to {key} gave {operation.result}"
+                violations.append(Violation("nothing crosses a junction", message, (operation,)))
+        for (volume, name), subhistory in parts.items():
             if name != NumbersWorkload.name:
-                violations += [replace(one, what=f"in {volume}: {one.what}") for one in _PARTS[name].check(own)]
+                violations += [
+                    replace(violation, what=f"in {volume}: {violation.what}") for violation in _PARTS[name].check(subhistory)
+                ]
         return violations
 
 
-def _cross(root: Path, hands: Hands) -> None:
-    source, target = hands.rng.sample(sorted(PLACES), 2)
-    op, name = hands.rng.choice(sorted(_REFUSED)), hands.name()
+def _cross(root: Path, recorder: Recorder) -> None:
+    source, target = recorder.rng.sample(sorted(PLACES), 2)
+    op, name = recorder.rng.choice(sorted(_REFUSED)), recorder.name()
     attempt = partial(try_across, op, _top(root, source) / ACROSS / name, _top(root, target) / ACROSS / name)
-    hands.ask(op, f"{ACROSS}/{source}/{target}", name, attempt)
+    recorder.invoke(op, f"{ACROSS}/{source}/{target}", name, attempt)
 
 
 def try_across(op: str, source: Path, target: Path) -> list[Any]:
@@ -117,7 +119,7 @@ def try_across(op: str, source: Path, target: Path) -> list[Any]:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
-        found = ["EXDEV", source.stat().st_nlink, target.exists()]
+        outcome = ["EXDEV", source.stat().st_nlink, target.exists()]
         remove(source)
-        return found
+        return outcome
     return ["no error"]

@@ -1,4 +1,4 @@
-"""A program takes a lock by name in a directory that its mount has leased. Then it tries the same through another mount."""
+"""A process creates a lock file in a directory that its mount has leased, and then tries again through another mount."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from jepsen.checkers import unique
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
 from jepsen.workloads.trees import mounts, sync_path
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
-#: The longest pause before the lock is taken. A fault that begins in it finds a lease that the mount still trusts.
+#: The longest pause before taking the lock. If a fault starts during the pause, the mount still considers its lease valid.
 _PAUSE_S: Final = 1.0
 _TAKE: Final[dict[str, Callable[[Path], object]]] = {
     "create": lambda directory: (directory / "lock").touch(exist_ok=False),
@@ -32,24 +32,26 @@ class LockNamesWorkload:
     promise = "O_EXCL, mkdir, symlink, link and the rename of one file succeed on only one mount, while the sessions last."
 
     def prepare(self, root: Path) -> None:
-        """Nothing is needed."""
+        """No setup is needed."""
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         def step() -> None:
-            key, kind = hands.name(), hands.rng.choice(list(_TAKE))
+            key, kind = recorder.name(), recorder.rng.choice(list(_TAKE))
             roots = mounts(root)
-            rival = hands.rng.choice([client for client in roots if client != hands.client] or [hands.client])
-            if not hands.ask("prepare", key, None, partial(_prepare, root / key)).ok:
+            rival = recorder.rng.choice([client for client in roots if client != recorder.client] or [recorder.client])
+            if not recorder.invoke("prepare", key, None, partial(_prepare, root / key)).ok:
                 return
-            time.sleep(hands.rng.random() * _PAUSE_S)
-            for client in (hands.client, rival):
-                hands.on(client).ask("take", key, kind, partial(_TAKE[kind], roots[client] / key), (errno.EEXIST, errno.ENOENT))
+            time.sleep(recorder.rng.random() * _PAUSE_S)
+            for client in (recorder.client, rival):
+                recorder.on(client).invoke(
+                    "take", key, kind, partial(_TAKE[kind], roots[client] / key), (errno.EEXIST, errno.ENOENT)
+                )
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
+    def finish(self, root: Path, recorder: Recorder) -> None:
         """Sync, which fails if a change was set aside."""
-        hands.ask("sync", "", None, partial(sync_path, root))
+        recorder.invoke("sync", "", None, partial(sync_path, root))
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
         return unique.check_owners(operations)

@@ -1,4 +1,4 @@
-"""Locks between mounts. Who holds one draws the next token, as for fencing a store that knows nothing of locks."""
+"""The lock workload: mounts compete for file locks, and each holder increments a fencing token."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from jepsen.checkers import exclusion
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
 LOCKS: Final = 2
 _TOKEN: Final = "user.token"
@@ -20,52 +20,52 @@ _HELD_S: Final = 0.01
 
 class LocksWorkload:
     name = "locks"
-    promise = "flock(2) has one holder among all mounts, and the tokens that holders draw only grow."
+    promise = "flock(2) has one holder among all mounts, and the holders' fencing tokens always increase."
 
     def prepare(self, root: Path) -> None:
         for number in range(LOCKS):
             (root / f"lock{number}").touch()
             os.setxattr(root / f"lock{number}", _TOKEN, b"0")
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         def step() -> None:
-            path = root / f"lock{hands.rng.randrange(LOCKS)}"
-            held: list[int] = []
-            if hands.ask("lock", path.name, None, lambda: lock(path, held)).ok:
-                time.sleep(hands.rng.random() * _HELD_S)
-                hands.ask("unlock", path.name, None, partial(_unlock, held))
-            for fd in held:
+            path = root / f"lock{recorder.rng.randrange(LOCKS)}"
+            fds: list[int] = []
+            if recorder.invoke("lock", path.name, None, lambda: lock(path, fds)).ok:
+                time.sleep(recorder.rng.random() * _HELD_S)
+                recorder.invoke("unlock", path.name, None, partial(_unlock, fds))
+            for fd in fds:
                 _close(fd)
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        """Every lock can be had again."""
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        """Verify that every lock can still be acquired."""
         for number in range(LOCKS):
-            held: list[int] = []
-            hands.ask("lock", f"lock{number}", None, partial(lock, root / f"lock{number}", held))
-            hands.ask("unlock", f"lock{number}", None, partial(_unlock, held))
-            for fd in held:
+            fds: list[int] = []
+            recorder.invoke("lock", f"lock{number}", None, partial(lock, root / f"lock{number}", fds))
+            recorder.invoke("unlock", f"lock{number}", None, partial(_unlock, fds))
+            for fd in fds:
                 _close(fd)
 
     check = staticmethod(exclusion.check)
 
 
-def lock(path: Path, held: list[int]) -> int:
-    """Wait for it; the token."""
-    held.append(os.open(path, os.O_RDWR))
-    fcntl.flock(held[0], fcntl.LOCK_EX)
+def lock(path: Path, fds: list[int]) -> int:
+    """Acquire the lock, and return the next fencing token. The descriptor is added to `fds` for the caller to close."""
+    fds.append(os.open(path, os.O_RDWR))
+    fcntl.flock(fds[0], fcntl.LOCK_EX)
     token = int(os.getxattr(path, _TOKEN)) + 1
     os.setxattr(path, _TOKEN, str(token).encode())
     return token
 
 
-def _unlock(held: list[int]) -> None:
-    fcntl.flock(held[0], fcntl.LOCK_UN)
+def _unlock(fds: list[int]) -> None:
+    fcntl.flock(fds[0], fcntl.LOCK_UN)
 
 
 def _close(fd: int) -> None:
     try:
         os.close(fd)
     except OSError:
-        return  # it is closed whatever close says, and what it lost shows in the tokens
+        return  # the descriptor is closed despite the error, and the tokens reveal any lost update

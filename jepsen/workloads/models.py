@@ -1,4 +1,4 @@
-"""Files of several blocks that never change, read on all mounts through a cache group. A file's name gives its contents."""
+"""All mounts read immutable files of several blocks through a cache group. A file's contents derive from its name."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from jepsen.checkers import contents as checker
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
 _PREPARED: Final = tuple(f"model{number}" for number in range(24))  # together more than a mount keeps in memory
 _BYTES: Final = 1_200_000
 _LENGTHS: Final = (4096, 4096, 200_000, _BYTES)
-_WRITES: Final = 0.02  # of all steps
-_OTHERS: Final = 8  # of the written files are read, besides the prepared ones
+_WRITE_CHANCE: Final = 0.02  # per step
+_NEW_FILES_READ: Final = 8  # in addition to the prepared files
 
 
 class ModelsWorkload:
@@ -28,24 +28,26 @@ class ModelsWorkload:
         for name in _PREPARED:
             publish(root, name)
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
-        rng, written = hands.rng, list[str]()
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        rng, written = recorder.rng, list[str]()
 
         def step() -> None:
-            if rng.random() < _WRITES:
-                name = f"written/{hands.name()}"
-                hands.ask("write", name, None, lambda: publish(root, name))
-                listed = hands.ask("list", "written", None, lambda: os.listdir(root / "written")[-_OTHERS:], changes=False)
-                written[:] = [f"written/{one}" for one in listed.value] if listed.ok else []
+            if rng.random() < _WRITE_CHANCE:
+                name = f"written/{recorder.name()}"
+                recorder.invoke("write", name, None, lambda: publish(root, name))
+                listing = recorder.invoke(
+                    "list", "written", None, lambda: os.listdir(root / "written")[-_NEW_FILES_READ:], changes=False
+                )
+                written[:] = [f"written/{file_name}" for file_name in listing.value] if listing.ok else []
                 return
             length = rng.choice(_LENGTHS)
-            read(root, rng.choice([*_PREPARED, *written]), rng.randint(0, _BYTES - length), length, hands)
+            read(root, rng.choice([*_PREPARED, *written]), rng.randint(0, _BYTES - length), length, recorder)
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        for name in [*_PREPARED, *(f"written/{one}" for one in os.listdir(root / "written"))]:
-            read(root, name, 0, _BYTES, hands)
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        for name in [*_PREPARED, *(f"written/{file_name}" for file_name in os.listdir(root / "written"))]:
+            read(root, name, 0, _BYTES, recorder)
 
     check = staticmethod(checker.check)
 
@@ -56,7 +58,7 @@ def contents(name: str) -> bytes:
 
 
 def publish(root: Path, name: str) -> None:
-    """The name appears when the file is complete."""
+    """Write a file under a temporary name, and rename it once it is complete."""
     draft = root / f"{name.replace('/', '-')}.draft"
     with open(draft, "wb") as file:
         file.write(contents(name))
@@ -65,11 +67,12 @@ def publish(root: Path, name: str) -> None:
     draft.rename(root / name)
 
 
-def read(root: Path, name: str, offset: int, length: int, hands: Hands) -> None:
+def read(root: Path, name: str, offset: int, length: int, recorder: Recorder) -> None:
     def compare() -> str:
         with open(root / name, "rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # so the mount is asked
+            # Drop the page cache, so that the mount serves it.
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             file.seek(offset)
             return checker.difference(file.read(length), contents(name)[offset : offset + length], offset)
 
-    hands.ask("read", name, [offset, length], compare, changes=False)
+    recorder.invoke("read", name, [offset, length], compare, changes=False)

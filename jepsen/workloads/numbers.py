@@ -1,4 +1,4 @@
-"""Inode numbers: files are made and removed all the time, and no number ever comes twice."""
+"""The unique IDs workload: files are constantly created and removed, and no inode number may repeat."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from collections.abc import Callable
 from pathlib import Path
 
 from jepsen.checkers import unique
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
 
 class NumbersWorkload:
     name = "numbers"
-    promise = "An inode number is given once, also after its file is gone."
+    promise = "An inode number is never reused, even after its file is removed."
 
     def prepare(self, root: Path) -> None:
-        """Nothing is needed."""
+        """No setup is needed."""
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         def step() -> None:
-            name = hands.name()
-            if hands.ask("make", name, None, lambda: make(root / name)).ok and hands.rng.random() < 0.5:
-                with contextlib.suppress(OSError):  # whether it is gone does not matter here
+            name = recorder.name()
+            if recorder.invoke("make", name, None, lambda: make(root / name)).ok and recorder.rng.random() < 0.5:
+                with contextlib.suppress(OSError):  # a failed removal does not affect the check
                     os.unlink(root / name)
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        """Everything was told."""
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        """No final reads are needed."""
 
     check = staticmethod(unique.check_numbers)
 

@@ -1,7 +1,7 @@
-"""Extended attributes: set, read, and change only if there is one or none.
+"""The register workload: reads, writes and conditional writes of extended attributes.
 
-Attributes with values are kept by no client and no kernel: every read asks a server. They are linearizable across all mounts,
-also through proxies.
+Neither the client nor the kernel caches their values, so every read goes to a server. They are linearizable across all mounts,
+including those behind proxies.
 """
 
 from __future__ import annotations
@@ -17,43 +17,45 @@ from jepsen.checkers import linearizable
 from jepsen.checkers.models import Register
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
 FILES: Final = 4
 ATTRIBUTES: Final = 2
-#: A client remembers of an inode that it has no attributes at all; this one keeps it from that.
+#: A client caches the fact that an inode has no extended attributes. This permanent attribute prevents that.
 _ALWAYS: Final = "user.always"
 _OPS: Final = ("get", "get", "get", "set", "set", "create", "replace", "remove")
 
 
 class RegisterWorkload:
     name = "register"
-    promise = "Extended attributes are linearizable across mounts, also those changes that compare first."
+    promise = "Extended attributes are linearizable across mounts, including conditional writes."
 
     def prepare(self, root: Path) -> None:
         for number in range(FILES):
             (root / f"f{number}").touch()
             os.setxattr(root / f"f{number}", _ALWAYS, b"1")
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
-        rng = hands.rng
-        # A leader of the past holds every writer up, and only who never writes can be told what is old.
-        reader = hands.process == 0
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        rng = recorder.rng
+        # Writes block at a deposed leader, so only a process that never writes can observe stale reads there.
+        reader = recorder.process == 0
 
         def step() -> None:
             file, name = f"f{rng.randrange(FILES)}", f"user.a{rng.randrange(ATTRIBUTES)}"
             op = "get" if reader else rng.choice(_OPS)
-            value = hands.name() if op in ("set", "create", "replace") else None
+            value = recorder.name() if op in ("set", "create", "replace") else None
             call = CALLS[op]
-            hands.ask(op, f"{file}/{name}", value, lambda: call(root / file, name, value), changes=op != "get", one_call=True)
+            recorder.invoke(
+                op, f"{file}/{name}", value, lambda: call(root / file, name, value), changes=op != "get", one_call=True
+            )
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
+    def finish(self, root: Path, recorder: Recorder) -> None:
         for number in range(FILES):
             for attribute in range(ATTRIBUTES):
                 file, name = f"f{number}", f"user.a{attribute}"
-                hands.ask("get", f"{file}/{name}", None, partial(_get, root / file, name, None), changes=False)
+                recorder.invoke("get", f"{file}/{name}", None, partial(_get, root / file, name, None), changes=False)
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
         return linearizable.check(operations, Register())
@@ -73,19 +75,19 @@ def _set(path: Path, name: str, value: Any) -> None:
 
 
 def _create(path: Path, name: str, value: Any) -> bool:
-    return _unless(errno.EEXIST, lambda: os.setxattr(path, name, value.encode(), os.XATTR_CREATE))
+    return _succeeds(errno.EEXIST, lambda: os.setxattr(path, name, value.encode(), os.XATTR_CREATE))
 
 
 def _replace(path: Path, name: str, value: Any) -> bool:
-    return _unless(errno.ENODATA, lambda: os.setxattr(path, name, value.encode(), os.XATTR_REPLACE))
+    return _succeeds(errno.ENODATA, lambda: os.setxattr(path, name, value.encode(), os.XATTR_REPLACE))
 
 
 def _remove(path: Path, name: str, _: Any) -> bool:
-    return _unless(errno.ENODATA, lambda: os.removexattr(path, name))
+    return _succeeds(errno.ENODATA, lambda: os.removexattr(path, name))
 
 
-def _unless(refusal: int, call: Callable[[], None]) -> bool:
-    """Whether it was done; the refusal says something about the state, and is an answer."""
+def _succeeds(refusal: int, call: Callable[[], None]) -> bool:
+    """Return whether `call` succeeds. The errno `refusal` is a failed precondition, which is a result and not an error."""
     try:
         call()
     except OSError as error:

@@ -1,7 +1,7 @@
-"""Entries that are renamed between two directories: each is in exactly one of them, and every move that succeeded was one.
+"""Files are renamed between two directories. Each must be in exactly one, and every successful rename must take effect.
 
-RENAME_NOREPLACE, because without it the kernel takes a move between two names that it holds for one file as done, and asks
-nobody; and it may hold the old name for one for a second after another mount has moved the file.
+The workload uses RENAME_NOREPLACE. Without it, the kernel skips a rename if its cache resolves both names to the same file, and
+it may cache the old name for a second after another mount has moved the file.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from jepsen.checkers import linearizable
 from jepsen.checkers.models import Place
 from jepsen.checkers.verdict import Violation
 from jepsen.history import Operation
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
 ENTRIES: Final = 12
 PLACES: Final = ("a", "b")
@@ -44,13 +44,13 @@ class RenamesWorkload:
         for number in range(ENTRIES):
             (root / PLACES[0] / f"e{number}").touch()
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         def step() -> None:
-            entry = f"e{hands.rng.randrange(ENTRIES)}"
-            source, target = hands.rng.sample(PLACES, 2)
-            # Of a refusal only this is known: nothing was moved. The kernel may have given it from what it remembers.
+            entry = f"e{recorder.rng.randrange(ENTRIES)}"
+            source, target = recorder.rng.sample(PLACES, 2)
+            # These errors only prove that nothing moved, because the kernel may have answered from its cache.
             refusals = errno.ENOENT, errno.EEXIST
-            hands.ask(
+            recorder.invoke(
                 "move",
                 entry,
                 [source, target],
@@ -61,15 +61,15 @@ class RenamesWorkload:
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
+    def finish(self, root: Path, recorder: Recorder) -> None:
         for number in range(ENTRIES):
             entry = f"e{number}"
-            hands.ask("find", entry, None, partial(found, root, entry), changes=False)
+            recorder.invoke("find", entry, None, partial(locate, root, entry), changes=False)
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]:
         return linearizable.check(operations, Place(PLACES[0]))
 
 
-def found(root: Path, entry: str) -> str:
-    """Where it is; two places or none are no place that a model knows."""
+def locate(root: Path, entry: str) -> str:
+    """Return the directory that contains the entry. If both or neither do, return a value that the model rejects."""
     return "+".join(place for place in PLACES if entry in os.listdir(root / place)) or "nowhere"

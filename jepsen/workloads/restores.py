@@ -1,6 +1,6 @@
-"""Files that are written and cleared durably, and what is left of them after restores of the whole cluster.
+"""The restore workload: files are durably written and cleared, and read after restores of the whole cluster.
 
-Clearing a file frees its objects. If a restore undoes that, the file must still have them.
+Clearing a file frees its objects. If a restore rolls that back, the objects must still exist.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Final
 
 from jepsen.checkers import restored
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
-_SIZES: Final = (100, 5000, 70_000)  # the first is in the metadata
+_SIZES: Final = (100, 5000, 70_000)  # the first size is stored inline
 _DRAFT: Final = "."
-_CLEARS: Final = 0.4
+_CLEAR_CHANCE: Final = 0.4
 
 
 class RestoresWorkload:
@@ -26,22 +26,22 @@ class RestoresWorkload:
     promise = "A restored cluster has a prefix of the history, with all that was acknowledged more than 10 s before the loss."
 
     def prepare(self, root: Path) -> None:
-        """Nothing is needed."""
+        """No setup is needed."""
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
         written: list[str] = []
 
         def step() -> None:
-            if written and hands.rng.random() < _CLEARS:
-                name = written.pop(hands.rng.randrange(len(written)))
-                hands.ask(restored.CLEAR, name, None, partial(_store, root / name, b"", os.O_TRUNC))
-            elif hands.ask(restored.WRITE, name := hands.name(), None, partial(_write, root, name)).ok:
+            if written and recorder.rng.random() < _CLEAR_CHANCE:
+                name = written.pop(recorder.rng.randrange(len(written)))
+                recorder.invoke(restored.CLEAR, name, None, partial(_store, root / name, b"", os.O_TRUNC))
+            elif recorder.invoke(restored.WRITE, name := recorder.name(), None, partial(_write, root, name)).ok:
                 written.append(name)
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        hands.ask(restored.LOOK, "", None, partial(_look, root), changes=False)
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        recorder.invoke(restored.LOOK, "", None, partial(_read_states, root), changes=False)
 
     check = staticmethod(restored.check)
 
@@ -59,7 +59,7 @@ def _store(path: Path, data: bytes, flags: int) -> None:
 
 
 def _write(root: Path, name: str) -> None:
-    """The file appears whole. The descriptor keeps all calls on one mount, also if that dies and another takes its place."""
+    """Create a file atomically. The directory descriptor pins all calls to one mount, even if that dies and is replaced."""
     directory = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
         draft = Path(f"/proc/self/fd/{directory}/{_DRAFT}{name}")
@@ -70,8 +70,8 @@ def _write(root: Path, name: str) -> None:
         os.close(directory)
 
 
-def _look(root: Path) -> dict[str, str]:
-    names = os.listdir(root) if root.exists() else []  # a restore may have lost even that
+def _read_states(root: Path) -> dict[str, str]:
+    names = os.listdir(root) if root.exists() else []  # a restore may have lost the directory itself
     return {name: _state(root / name) for name in names if not name.startswith(_DRAFT)}
 
 

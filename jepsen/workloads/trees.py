@@ -1,4 +1,4 @@
-"""What a program does in a directory, call by call, and what a mount shows of it (checkers/trees.py)."""
+"""Generates random changes of a directory and reads its state, for the checker in checkers/trees.py."""
 
 from __future__ import annotations
 
@@ -13,33 +13,35 @@ from pathlib import Path
 from typing import Any, Final
 
 from jepsen.checkers import trees
-from jepsen.workloads.workload import Answer, Hands
+from jepsen.workloads.workload import Completion, Recorder
 
 _FILES: Final = ("a", "b", "c", "s/a", "s/b", "t/a")
 _DIRECTORIES: Final = ("s", "t")
-_SIZES: Final = (1, 100, 5_000, 60_000)  # kept in the metadata, and in objects
+_SIZES: Final = (1, 100, 5_000, 60_000)  # both inline data and objects
 _MODES: Final = (0o600, 0o640, 0o644, 0o755)
 _LETTERS: Final = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
-_TIMES: Final = 10**9
+_BASE_MTIME_S: Final = 10**9
 _MARK: Final = "user.mark"
 _RUNS: Final = re.compile(rb"(.)\1*", re.DOTALL)
 _GONE: Final = (errno.ENOENT, errno.ENOTDIR)
-#: As if the directory had another state. No other program changes it, so the checker takes them for violations.
+#: These errors imply an unexpected directory state. No other process changes it, so the checker treats them as violations.
 _REFUSALS: Final = (*_GONE, errno.EEXIST, errno.ENOTEMPTY, errno.EISDIR)
 
 
 def mounts(root: Path) -> dict[int, Path]:
-    """The same directory on every mount, by the number of the client."""
-    places = root.parent.parent
-    return {int(name.removeprefix("client")): places / name / root.name for name in sorted(os.listdir(places))}
+    """Return the path of the directory `root` on every mount, by client number."""
+    mountpoints = root.parent.parent
+    return {int(name.removeprefix("client")): mountpoints / name / root.name for name in sorted(os.listdir(mountpoints))}
 
 
 class Place:
-    """Where a program works: a directory of its own, or names of its own in one that others use, too."""
+    """A program's work area on one mount: its own directory, or the names with its prefix in a shared directory."""
 
     def __init__(self, root: Path, key: str, *, shared: str = "", keeps_open: bool = False) -> None:
-        """`shared`: the name of the shared directory. `keeps_open`: files stay open from a look until `close`, and later looks
-        read them through these descriptors, too."""
+        """Use the directory `shared` if it is given, and otherwise the directory `key`.
+
+        With `keeps_open`, files stay open from a `look` until `close`, and later looks also read through these descriptors.
+        """
         self._keeps_open = keeps_open
         self._open: dict[int, tuple[int, int]] = {}  # inode -> descriptor, size at the last look
         self._root = root
@@ -47,21 +49,21 @@ class Place:
         self._prefix = f"{key}." if shared else ""
 
     def path(self, name: str) -> Path:
-        """ "" is the directory itself."""
+        """Return the full path of `name`, or of the directory itself for ""."""
         return self._top / f"{self._prefix}{name}" if name else self._top
 
     def look(self, names: list[str]) -> list[Any]:
-        """The result of a look: first these paths in their order, then the list of all. Raises OSError."""
+        """Read the entries `names` in order, and then list the tree. Return [all paths, {name: entry}]. Raises OSError."""
         # These reads come first and stay within the old size, so the kernel answers them from its pages if it has any.
         cached = {ino: os.pread(fd, size, 0) for ino, (fd, size) in self._open.items()}
-        found = {name: self._entry(self.path(name), cached) for name in names}
-        listed = sorted(self._listed())
-        if not listed:
+        entries = {name: self._entry(self.path(name), cached) for name in names}
+        paths = sorted(self._list_paths())
+        if not paths:
             self.require_mount()
-        return [listed, found]
+        return [paths, entries]
 
     def close(self) -> None:
-        """Close the files that looks have left open."""
+        """Close the files that `look` has left open."""
         while self._open:
             with contextlib.suppress(OSError):  # the mount may have died
                 os.close(self._open.popitem()[1][0])
@@ -71,44 +73,48 @@ class Place:
         if not self._root.exists():
             raise OSError(errno.ENOTCONN, "nothing is mounted")
 
-    def _listed(self) -> list[str]:
-        made: list[str] = []
+    def _list_paths(self) -> list[str]:
+        paths: list[str] = []
         if not self._prefix:
             try:
                 os.listdir(self._top)
             except FileNotFoundError:
                 return []
-            made.append("")
+            paths.append("")
         for folder, directories, files in os.walk(self._top, onerror=_fail):
-            below = os.path.relpath(folder, self._top)
-            names = [os.path.normpath(os.path.join(below, name)) for name in (*directories, *files)]
-            if self._prefix and below == ".":
+            relative = os.path.relpath(folder, self._top)
+            names = [os.path.normpath(os.path.join(relative, name)) for name in (*directories, *files)]
+            if self._prefix and relative == ".":
                 directories[:] = [name for name in directories if name.startswith(self._prefix)]
-            made += [name.removeprefix(self._prefix) for name in names if name.startswith(self._prefix)]
-        return made
+            paths += [name.removeprefix(self._prefix) for name in names if name.startswith(self._prefix)]
+        return paths
 
     def _entry(self, path: Path, cached: dict[int, bytes]) -> list[Any] | None:
-        """Attributes by name, as `stat` gives them; then what an `open` shows. `cached`: what open descriptors showed."""
+        """Return [mode, mtime, mark, runs] for a path, or None if it does not exist.
+
+        `cached` has the data read through open descriptors, by inode. If that data or any reported size disagrees with a fresh
+        read, an extra run describes the mismatch, so that the checker fails.
+        """
         try:
-            about = os.stat(path)
-            if stat.S_ISDIR(about.st_mode):
-                return [about.st_mode, None, _mark(path), []]
-            fd, former_size = self._open.get(about.st_ino, (None, 0))
-            sizes = {about.st_size} if fd is None else {about.st_size, os.fstat(fd).st_size}
+            attributes = os.stat(path)
+            if stat.S_ISDIR(attributes.st_mode):
+                return [attributes.st_mode, None, _mark(path), []]
+            fd, former_size = self._open.get(attributes.st_ino, (None, 0))
+            sizes = {attributes.st_size} if fd is None else {attributes.st_size, os.fstat(fd).st_size}
             with open(path, "rb", buffering=0) as file:
                 sizes.add(os.fstat(file.fileno()).st_size)
                 data = file.readall()
                 if self._keeps_open:
-                    self._open[about.st_ino] = (os.dup(file.fileno()) if fd is None else fd, len(data))
+                    self._open[attributes.st_ino] = (os.dup(file.fileno()) if fd is None else fd, len(data))
         except OSError as error:
             if error.errno in _GONE:
                 return None
             raise
         runs = _runs(data)
         runs += [[f"but a size of {size}", 0] for size in sorted(sizes - {len(data)})]
-        if (shown := cached.get(about.st_ino, b"")) != data[:former_size]:
-            runs.append([f"but {_runs(shown)} through an open descriptor", 0])
-        return [about.st_mode, int(about.st_mtime), _mark(path), runs]
+        if (cached_data := cached.get(attributes.st_ino, b"")) != data[:former_size]:
+            runs.append([f"but {_runs(cached_data)} through an open descriptor", 0])
+        return [attributes.st_mode, int(attributes.st_mtime), _mark(path), runs]
 
 
 def _runs(data: bytes) -> list[list[Any]]:
@@ -127,7 +133,7 @@ def _mark(path: Path) -> str | None:
 
 
 class Program:
-    """Makes valid changes at random, each by one system call or by one that opens a file first."""
+    """A generator of random valid changes. Each is one system call, which may need an open first."""
 
     def __init__(self, key: str, rng: random.Random) -> None:
         self.key = key
@@ -135,8 +141,8 @@ class Program:
         self.count = 0
         self._rng = rng
 
-    def change(self, hands: Hands, place: Place, op: str, *value: Any) -> Answer:
-        """After another outcome than OK, the program must not go on in this directory."""
+    def change(self, recorder: Recorder, place: Place, op: str, *value: Any) -> Completion:
+        """Apply a change to the model and to the mount, and record it. Unless it is `ok`, stop using this directory."""
 
         def call() -> None:
             try:
@@ -148,10 +154,10 @@ class Program:
 
         self.count += 1
         self.tree = trees.after(self.tree, op, list(value))[-1]
-        return hands.ask(op, self.key, list(value), call, _REFUSALS)
+        return recorder.invoke(op, self.key, list(value), call, _REFUSALS)
 
     def next(self) -> tuple[str, list[Any]]:
-        """The next change."""
+        """Choose the next change, and return its operation and arguments."""
         rng, tree = self._rng, self.tree
         files = [name for name, entry in tree.items() if name and not entry.is_directory]
         directories = [name for name, entry in tree.items() if name and entry.is_directory]
@@ -160,24 +166,24 @@ class Program:
         if missing and rng.random() < 0.1:
             return "mkdir", [rng.choice(missing)]
         if directories and rng.random() < 0.1:
-            return self._directory(rng.choice(directories), missing)
+            return self._directory_change(rng.choice(directories), missing)
         if free and (not files or rng.random() < 0.25):
             contents = [_LETTERS[self.count % len(_LETTERS)], rng.choice(_SIZES)]
             return ("put", [rng.choice(free), *contents]) if rng.random() < 0.7 else ("create", [rng.choice(free)])
         file = rng.choice(files)
         if rng.random() < 0.4:
-            return self._name(file, [name for name in (*free, *files) if name != file])
-        return self._file(file)
+            return self._name_change(file, [name for name in (*free, *files) if name != file])
+        return self._file_change(file)
 
-    def _directory(self, name: str, missing: list[str]) -> tuple[str, list[Any]]:
+    def _directory_change(self, name: str, missing: list[str]) -> tuple[str, list[Any]]:
         if not any(other.startswith(f"{name}/") for other in self.tree):
             return "rmdir", [name]
         return ("rename", [name, missing[0]]) if missing else ("mode", [name, self._rng.choice((0o700, 0o755))])
 
-    def _name(self, file: str, others: list[str]) -> tuple[str, list[Any]]:
+    def _name_change(self, file: str, others: list[str]) -> tuple[str, list[Any]]:
         return ("rename", [file, self._rng.choice(others)]) if others and self._rng.random() < 0.6 else ("unlink", [file])
 
-    def _file(self, file: str) -> tuple[str, list[Any]]:
+    def _file_change(self, file: str) -> tuple[str, list[Any]]:
         rng = self._rng
         op = rng.choice(("write", "write", "append", "truncate", "mode", "touch", "mark"))
         letter = _LETTERS[self.count % len(_LETTERS)]
@@ -186,7 +192,7 @@ class Program:
             "append": [letter, rng.choice(_SIZES[:3])],
             "truncate": [rng.randint(0, self.tree[file].size + 10)],
             "mode": [rng.choice(_MODES)],
-            "touch": [_TIMES + self.count],
+            "touch": [_BASE_MTIME_S + self.count],
             "mark": [str(self.count)],
         }
         return op, [file, *values[op]]

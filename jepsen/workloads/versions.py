@@ -1,4 +1,4 @@
-"""Files that are replaced as a whole: a new one is written beside the old one and renamed over it."""
+"""The versions workload: files are replaced atomically, by writing a temporary file and renaming it."""
 
 from __future__ import annotations
 
@@ -11,40 +11,42 @@ from typing import Final
 
 from jepsen.checkers import versions
 from jepsen.history import INFO
-from jepsen.workloads.workload import Hands
+from jepsen.workloads.workload import Recorder
 
-_SIZES: Final = (100, 5_000, 200_000)  # kept in the metadata, an object, an object of several pieces
+_SIZES: Final = (100, 5_000, 200_000)  # inline data, a small object, and an object of several segments
 
 
 class VersionsWorkload:
     name = "versions"
-    promise = "A file that is replaced by rename is found as a whole, never older than before on a mount, and never lost."
+    promise = (
+        "A file that is replaced by rename is never torn, never goes back to an older version on a mount, and is never lost."
+    )
 
     def prepare(self, root: Path) -> None:
-        """The files are made by those who write them."""
+        """No setup is needed: the writers create their files."""
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
-        mine = f"v{hands.client}-{hands.process}"
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        own_file = f"v{recorder.client}-{recorder.process}"
         version = 0
 
         def step() -> None:
-            nonlocal mine, version
-            if hands.rng.random() < 0.3:
+            nonlocal own_file, version
+            if recorder.rng.random() < 0.3:
                 version += 1
-                if hands.ask("write", mine, version, lambda: replace(root / mine, version)).kind == INFO:
-                    # It may be renamed later, over what comes next: so nothing comes next.
-                    mine, version = f"v{hands.client}-{hands.process}", 0
+                if recorder.invoke("write", own_file, version, lambda: replace(root / own_file, version)).kind == INFO:
+                    # The indeterminate rename could overwrite a later version, so continue with a new file.
+                    own_file, version = f"v{recorder.client}-{recorder.process}", 0
                 return
             names = sorted(name for name in _list(root) if "." not in name)
             if names:
-                read(root, hands.rng.choice(names), hands)
+                read(root, recorder.rng.choice(names), recorder)
 
         return step
 
-    def finish(self, root: Path, hands: Hands) -> None:
+    def finish(self, root: Path, recorder: Recorder) -> None:
         for name in sorted(os.listdir(root)):
             if "." not in name:
-                read(root, name, hands, versions.FINAL)
+                read(root, name, recorder, versions.FINAL)
 
     check = staticmethod(versions.check)
 
@@ -53,32 +55,32 @@ def _list(root: Path) -> list[str]:
     try:
         return os.listdir(root)
     except OSError:
-        return []  # the next question meets the same error, and writes it down
+        return []  # the next operation hits the same error, and records it
 
 
 def contents(version: int) -> bytes:
-    """Of a size and with bytes that only this version has."""
+    """Return the unique contents of a version."""
     size = _SIZES[version % len(_SIZES)]
     return b"%d\n" % version + random.Random(version).randbytes(size)
 
 
 def replace(path: Path, version: int) -> None:
-    """As editors and package managers do it."""
-    beside = path.with_name(f"{path.name}.{version}")
-    with open(beside, "wb", buffering=0) as file:
+    """Replace a file with write, fsync and rename, as editors and package managers do."""
+    temporary = path.with_name(f"{path.name}.{version}")
+    with open(temporary, "wb", buffering=0) as file:
         data = contents(version)
         while data:
             data = data[file.write(data) or 0 :]
         os.fsync(file.fileno())
-    os.rename(beside, path)
+    os.rename(temporary, path)
 
 
-def read(root: Path, name: str, hands: Hands, stage: str | None = None) -> None:
-    def whole() -> int | str:
+def read(root: Path, name: str, recorder: Recorder, stage: str | None = None) -> None:
+    def read_version() -> int | str:
         data = (root / name).read_bytes()
         head = data.partition(b"\n")[0]
         version = int(head) if head.isdigit() else 0
         return version if data == contents(version) else versions.TORN
 
-    # ESTALE: replaced twice while it was opened. The kernel looks a name up again only once, as with NFS.
-    hands.ask("read", name, stage, whole, (errno.ESTALE,), changes=False)
+    # ESTALE means that the file was replaced twice during the open. The kernel retries a lookup only once, as with NFS.
+    recorder.invoke("read", name, stage, read_version, (errno.ESTALE,), changes=False)

@@ -1,7 +1,6 @@
-"""What a workload is: programs on mounts that ask questions of one kind, and the checker that judges the answers.
+"""The interface of a workload: a generator of operations on mounts, and a checker for their history.
 
-A workload keeps nothing in memory that matters: its programs run in other processes than its checker, and everything that the
-checker needs is in the history.
+The operations run in other OS processes than the checker, so everything that the checker needs must be in the history.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ from typing import Any, Final, NamedTuple, Protocol
 from jepsen.checkers.verdict import Violation
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Kind, Operation
 
-#: A process whose last operation has no known outcome goes on under its number and this.
+#: After an indeterminate operation, a process continues under a new number, which is higher by this much.
 _NEXT_PROCESS: Final = 1000
-#: More than a mount has processes, and not enough to reach the next ones.
-_ELSEWHERE: Final = 100
-#: Of a worker that has reported an unexpected error: the mount may be gone for a while.
+#: Offsets a process's number on another mount. It exceeds the processes per mount, and stays well below _NEXT_PROCESS.
+_OTHER_MOUNT_OFFSET: Final = 100
+#: The pause after an unexpected error, because the mount may be down for a while.
 _PAUSE_S: Final = 0.2
-#: A mount whose process has died, and a place without its mount. (A request that was under way gets ECONNABORTED.)
-_NOT_THERE: Final = (errno.ENOTCONN, errno.ENOENT)
+#: The errors of a dead mount and of an empty mountpoint. A request that was already in flight gets ECONNABORTED instead.
+_NOT_MOUNTED: Final = (errno.ENOTCONN, errno.ENOENT)
 
 
-class Answer(NamedTuple):
+class Completion(NamedTuple):
     kind: Kind
     value: Any
 
@@ -36,20 +35,20 @@ class Answer(NamedTuple):
         return self.kind == OK
 
 
-class Hands:
-    """Of one process on one mount: it asks, and writes down what it asked and what it was told."""
+class Recorder:
+    """Invokes the operations of one logical process on one mount, and records them in the history."""
 
     def __init__(self, history: int, began: float, client: int, process: int, rng: random.Random) -> None:
-        """`history`: a descriptor that appends. `began`: of the run, by the monotonic clock."""
+        """Append events to the descriptor `history`, with times relative to `began`, the monotonic start time of the run."""
         self._history = history
         self._began = began
-        self._made = 0
+        self._name_count = 0
         self.client = client
         self.process = process
         self.rng = rng
-        self.prefix = ""  # of each key
+        self.prefix = ""  # prepended to each key
 
-    def ask(
+    def invoke(
         self,
         op: str,
         key: str,
@@ -60,39 +59,43 @@ class Hands:
         doubts: Collection[int] = (),
         changes: bool = True,
         one_call: bool = False,
-    ) -> Answer:
-        """`refusals`: expected errors, after which nothing was changed; `doubts`: those after which nobody knows. A question
-        that changes nothing can only fail.
+    ) -> Completion:
+        """Run `call`, and record its invocation and completion.
 
-        `one_call`: it is a single system call, which never began when the mount is not there.
+        An OSError completes the operation as `info`, unless it definitely had no effect:
+
+        - `refusals` are expected errnos that mean `fail`.
+        - `doubts` are expected errnos that leave the outcome indeterminate.
+        - `changes` is False for a read, for which every error means `fail`.
+        - `one_call` marks a single system call, which is a `fail` if the mount was already gone.
         """
         self._write(INVOKE, op, key, value)
         try:
-            answer = Answer(OK, call())
+            completion = Completion(OK, call())
         except OSError as error:
             name = errno.errorcode.get(error.errno or 0, str(error))
             refused = error.errno in refusals
-            never_asked = one_call and error.errno in _NOT_THERE
-            kind: Kind = FAIL if refused or never_asked or not changes else INFO
-            answer = Answer(kind, name if refused or error.errno in doubts else f"error: {name}")
-        self._write(answer.kind, op, key, answer.value)
-        if answer.kind == INFO:
+            never_sent = one_call and error.errno in _NOT_MOUNTED
+            kind: Kind = FAIL if refused or never_sent or not changes else INFO
+            completion = Completion(kind, name if refused or error.errno in doubts else f"error: {name}")
+        self._write(completion.kind, op, key, completion.value)
+        if completion.kind == INFO:
             self.process += _NEXT_PROCESS
-        if answer.kind != OK and str(answer.value).startswith("error"):
+        if completion.kind != OK and str(completion.value).startswith("error"):
             time.sleep(_PAUSE_S)
-        return answer
+        return completion
 
-    def on(self, client: int) -> Hands:
-        """The same process on another mount. What it asks there has a process number of its own."""
+    def on(self, client: int) -> Recorder:
+        """Return a recorder for this process on the mount `client`. On another mount, it has a separate process number."""
         if client == self.client:
             return self
-        process = self.process + _ELSEWHERE * (self.client + 1)
-        return Hands(self._history, self._began, client, process, self.rng)
+        process = self.process + _OTHER_MOUNT_OFFSET * (self.client + 1)
+        return Recorder(self._history, self._began, client, process, self.rng)
 
     def name(self) -> str:
-        """One that nobody else makes, and this process only once."""
-        self._made += 1
-        return f"{self.client}-{self.process}-{self._made}"
+        """Return a new name that is unique in the run."""
+        self._name_count += 1
+        return f"{self.client}-{self.process}-{self._name_count}"
 
     def _write(self, kind: Kind, op: str, key: str, value: Any) -> None:
         event = Event(self.client, self.process, kind, op, self.prefix + key, value, time.monotonic() - self._began)
@@ -100,18 +103,21 @@ class Hands:
 
 
 class Workload(Protocol):
-    """`promise`: what is checked, in one sentence. `root` is a directory of its own, as one of the mounts shows it."""
+    """A generator of operations with its checker.
+
+    `promise` states the checked guarantee in one sentence. In all methods, `root` is the workload's directory on one mount.
+    """
 
     name: str
     promise: str
 
     def prepare(self, root: Path) -> None:
-        """Once, through the first mount, before anything fails."""
+        """Set up the directory. This runs once, on the first mount, before any fault."""
 
-    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
-        """One step of it, which is called until time is up."""
+    def program(self, root: Path, recorder: Recorder) -> Callable[[], None]:
+        """Return the step function of one process. The worker calls it repeatedly until the time is up."""
 
-    def finish(self, root: Path, hands: Hands) -> None:
-        """Once on every mount, when everything is healed and no program runs."""
+    def finish(self, root: Path, recorder: Recorder) -> None:
+        """Make the final reads. This runs once on each mount, after all faults are healed and all processes have stopped."""
 
     def check(self, operations: Sequence[Operation]) -> list[Violation]: ...
