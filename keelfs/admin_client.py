@@ -1,13 +1,12 @@
 """Client for the services of a cluster's admin port, for commands. Blocking; errors are raised as ClientError.
 
-- Any node's address works: a node that does not lead names the leader, and the call goes there. While there is no leader (an
-  election takes a second or two) the call is repeated, for up to ELECTION_S. For a long call, the time that a former
-  leader worked on it does not count.
-- If the leader cannot be reached, a node that has named it relays the call.
-- A call is repeated on another node only if it certainly had no effect, or if it changes nothing.
+- Any node's address works: a follower redirects the call to the leader. While there is no leader (an election takes a second or
+  two), the call is retried for up to ELECTION_S. The time that a deposed leader spent on a long call does not count.
+- If the leader is unreachable, a follower that has redirected to it relays the call.
+- A call is retried on another node only if it certainly had no effect, or if repeating it is harmless.
 - A client belongs to one Raft group. A call about a volume or the catalog follows referrals to another. For other calls to
   another group, use `of_group`, `of_volume` or `each_group`.
-- Questions about a node itself (status, members, digest) go only to the first node that answers.
+- Queries about a node itself (status, members, digest) go only to the first node that answers.
 """
 
 from __future__ import annotations
@@ -52,15 +51,15 @@ T = TypeVar("T")
 
 ELECTION_S: Final = 10.0
 _TIMEOUT_S: Final = 30.0
-_LONG_S: Final = 3600.0
-_WHOLE_TREE_S: Final = math.inf  # for calls whose time grows with the number of files. Keepalives notice a dead node
+_LONG_TIMEOUT_S: Final = 3600.0
+_TREE_TIMEOUT_S: Final = math.inf  # for calls whose time grows with the number of files. Keepalives notice a dead node
 _CONNECT_S: Final = 2.0
-_AGAIN_S: Final = 0.2
+_RETRY_DELAY_S: Final = 0.2
 _HOPS_MAX: Final = 8
 _MESSAGE_BYTES_MAX: Final = 96 << 20
-ALIVE_MS: Final = 10_000
+KEEPALIVE_MS: Final = 10_000
 
-#: The services besides Admin, as a method's name begins.
+#: The stubs of the services other than Admin, by the prefix of the method name.
 _SERVICES: Final[dict[str, Any]] = {
     "Activity": activity_pb2_grpc.ActivityStub,
     "Changelog": changelog_pb2_grpc.ChangelogStub,
@@ -68,16 +67,17 @@ _SERVICES: Final[dict[str, Any]] = {
 }
 
 #: Reasons of a refusal after which the call certainly had no effect, and may soon succeed.
-_NOT_DONE: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls", "moving")
+_RETRYABLE_REASONS: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls", "moving")
 
-#: Changelog errors that concern one node: it is down, or keeps less than another one.
-_OTHERS_MAY: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
+#: Changelog errors after which another node may succeed: this node is down, or lacks the requested changes.
+_NODE_LOCAL_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
 
-_BROKE: Final = "broke, and the command may have taken effect"
+_BROKEN_CONNECTION_TEXT: Final = "broke, and the command may have taken effect"
 #: gRPC's text when it closed a connection after a long silence.
-_GIVEN_UP: Final = "FD Shutdown"
-_CALL_NAME: Final = re.compile(r"^\w+\.\w+(?= needs the role)")  # it means nothing to a user
-_EXIT: Final = {
+_SILENT_PEER_TEXT: Final = "FD Shutdown"
+# Removed from errors: gRPC method names mean nothing to users.
+_CALL_NAME: Final = re.compile(r"^\w+\.\w+(?= needs the role)")
+_EXIT_CODES: Final = {
     grpc.StatusCode.NOT_FOUND: ExitCode.NO_VOLUME,
     grpc.StatusCode.UNAVAILABLE: ExitCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED: ExitCode.UNAVAILABLE,
@@ -89,7 +89,11 @@ _EXIT: Final = {
 
 
 class _NotHere(Exception):
-    """The node did not execute the call. `leader`: the leader it named, "" = there is none now; None: it did not say."""
+    """The node did not execute the call.
+
+    `leader` is the leader's address according to the node. It is empty if there is no leader now, and None if the node gave no
+    information.
+    """
 
     def __init__(self, error: ClientError, leader: str | None) -> None:
         super().__init__(str(error))
@@ -99,17 +103,17 @@ class _NotHere(Exception):
 
 
 class _Referred(ClientError):
-    """Another Raft group has to answer."""
+    """A referral: the call must be sent to another Raft group."""
 
     def __init__(self, group: int, addresses: tuple[str, ...]) -> None:
-        why = "the Raft groups do not agree on which of them has the volume; check them with `keelfs status`, and try again"
-        super().__init__(why, exit_code=ExitCode.UNAVAILABLE)
+        message = "the Raft groups do not agree on which of them has the volume; check them with `keelfs status`, and try again"
+        super().__init__(message, exit_code=ExitCode.UNAVAILABLE)
         self.group = group
         self.addresses = addresses
 
 
 class AdminClient(FileCalls, AccessCalls):
-    """The Admin service of one cluster. `addresses`: any of its nodes, in the order in which they are tried."""
+    """A client of one cluster's Admin service. `addresses` lists any of its nodes, in the order in which they are tried."""
 
     def __init__(
         self,
@@ -120,8 +124,10 @@ class AdminClient(FileCalls, AccessCalls):
         insecure: bool = False,
         hurried: bool = False,
     ) -> None:
-        """`hurried`: wait for no election, allow every call and stream only `timeout_s`, and pass over nodes that hang. Raises
-        ClientError when the TLS files cannot be used."""
+        """Create a client without connecting yet. Raises ClientError if the TLS files cannot be used.
+
+        A `hurried` client does not wait for elections, limits every call and stream to `timeout_s`, and skips nodes that hang.
+        """
         self.metadata: tuple[tuple[str, str], ...] = ()  # sent with every call
         self._hurried = hurried
         self.addresses = (addresses,) if isinstance(addresses, str) else tuple(addresses)
@@ -129,42 +135,45 @@ class AdminClient(FileCalls, AccessCalls):
         self._timeout_s = timeout_s
         self._access = ConnectionSecurity(tls.context() if tls is not None else None, insecure)
         self._channels: dict[str, grpc.Channel] = {}
-        self._made_with: object = None  # the certificates of the channels
-        self._replaced: list[grpc.Channel] = []  # made with older certificates; streams may still use them
-        self._leader = ""  # or the node that relays to it
+        self._channel_certificates: object = None
+        self._old_channels: list[grpc.Channel] = []  # made with older certificates; streams may still use them
+        self._leader = ""  # the address of the leader, or of the node that relays to it
         self._relays_until_s = 0.0
-        self._served: set[str] = set()  # nodes that have answered, so their certificates are fine
+        self._verified_nodes: set[str] = set()  # nodes that have answered, so their certificates are fine
         self.group = 1  # the Raft group, as far as it is known
         self._groups: dict[int, AdminClient] = {}  # the clients that referrals and `of_group` have made
 
     def close(self) -> None:
         for client in self._groups.values():
             client.close()
-        for channel in (*self._replaced, *self._channels.values()):
+        for channel in (*self._old_channels, *self._channels.values()):
             channel.close()
 
     def elsewhere(self, addresses: Sequence[str], *, hurried: bool = False) -> AdminClient:
-        """A client for another cluster or Raft group, with the same certificate."""
+        """Return a new client for another cluster or Raft group, with the same certificate."""
         files = self._access.tls.files if self._access.tls else None
         return AdminClient(addresses, self._timeout_s, tls=files, insecure=self._access.insecure, hurried=hurried)
 
     # Raft groups. The clients that these methods return are closed with this one.
 
     def groups(self, *, at_leader: bool = False) -> list[admin_pb2.RaftGroup]:
-        """The Raft groups; empty if there is only one. `at_leader`: with their loads, from the first group's leader."""
+        """Return the Raft groups, or an empty list if there is only one.
+
+        With `at_leader`, the first group's leader answers, and includes the load of each group.
+        """
         request = admin_pb2.ListGroupsRequest(at_leader=at_leader)
         return list(self._call("ListGroups", request, reads=True).groups)
 
     def copied_groups(self) -> admin_pb2.ListGroupsReply:
-        """The groups as the first node that answers knows them, whichever group it belongs to."""
+        """Return the first reachable node's local copy of the group list, whichever group that node belongs to."""
         reply: admin_pb2.ListGroupsReply = self._call_node("ListGroups", admin_pb2.ListGroupsRequest(local=True))
-        self._locate(reply.groups)
+        self._resolve_addresses(reply.groups)
         return reply
 
-    def _locate(self, groups: Iterable[admin_pb2.RaftGroup]) -> None:
-        near = parse_address(self.addresses[0])
-        for one in groups:
-            one.client[:], one.admin[:] = _told(one.client, near), _told(one.admin, near)
+    def _resolve_addresses(self, groups: Iterable[admin_pb2.RaftGroup]) -> None:
+        node = parse_address(self.addresses[0])
+        for group in groups:
+            group.client[:], group.admin[:] = _resolve_wildcards(group.client, node), _resolve_wildcards(group.admin, node)
 
     def set_group(self, number: int = 0, *, nodes: Sequence[str] = (), draining: bool = False) -> admin_pb2.RaftGroup:
         """Replace a group's record. With the number 0, add a group."""
@@ -172,24 +181,26 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("SetGroup", request)  # type: ignore[no-any-return]
 
     def each_group(self) -> dict[int, AdminClient]:
-        """A client for each group, by number. In a cluster with one group, that is this one."""
-        near = parse_address(self.addresses[0])
-        return {one.number: self._client_of(one.number, _told(one.admin, near)) for one in self.groups()} or {1: self}
+        """Return a client for each Raft group, by number. A cluster with a single group uses this client."""
+        node = parse_address(self.addresses[0])
+        return {
+            group.number: self._client_of(group.number, _resolve_wildcards(group.admin, node)) for group in self.groups()
+        } or {1: self}
 
     def of_group(self, number: int) -> AdminClient:
         if (client := self.each_group().get(number)) is None:
-            why = f"there is no Raft group {number}; `keelfs cluster group list` shows the groups"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
+            message = f"there is no Raft group {number}; `keelfs cluster group list` shows the groups"
+            raise ClientError(message, exit_code=ExitCode.USAGE)
         return client
 
     def of_volume(self, name: str) -> AdminClient:
-        """The client of the group that has this volume now."""
+        """Return the client of the Raft group that currently has this volume."""
 
-        def ask(client: AdminClient) -> Iterator[AdminClient]:
+        def probe(client: AdminClient) -> Iterator[AdminClient]:
             client._call_leader("GetVolume", admin_pb2.GetVolumeRequest(name=name), None, reads=True)
             yield client
 
-        return next(self._referred(ask))
+        return next(self._follow_referrals(probe))
 
     def _client_of(self, group: int, addresses: tuple[str, ...]) -> AdminClient:
         if group not in self._groups:
@@ -200,27 +211,28 @@ class AdminClient(FileCalls, AccessCalls):
         client.metadata, client.election_s, client.group = self.metadata, self.election_s, group
         return client
 
-    def _referred(self, ask: Callable[[AdminClient], Iterable[T]]) -> Iterator[T]:
-        """What `ask` yields at the group to which the referrals lead. They may lead in a circle while a volume moves."""
+    def _follow_referrals(self, call: Callable[[AdminClient], Iterable[T]]) -> Iterator[T]:
+        """Yield the results of `call`, following referrals to other Raft groups. Referrals may loop while a volume moves."""
         client, until_s = self, math.inf
         for hops in itertools.count(1):
-            begun = False
+            has_yielded = False
             try:
-                for piece in ask(client):
-                    begun = True
+                for piece in call(client):
+                    has_yielded = True
                     yield piece
                 return
-            except _Referred as there:
-                if begun:
+            except _Referred as redirect:
+                if has_yielded:
                     raise ClientError("the volume has moved to another Raft group; repeat the command") from None
                 if hops == _HOPS_MAX:
                     until_s = time.monotonic() + self.election_s
                 elif time.monotonic() > until_s:
                     raise
-                if hops > _HOPS_MAX:  # a node that is cut off from its Raft group refers from an old catalog
-                    client.addresses, client._leader = (*client.addresses[1:], client.addresses[0]), ""
-                    time.sleep(_AGAIN_S)
-                client = self._client_of(there.group, there.addresses)
+                if hops > _HOPS_MAX:  # try another node, because a partitioned one may refer by a stale catalog
+                    client.addresses = (*client.addresses[1:], client.addresses[0])
+                    client._leader = ""
+                    time.sleep(_RETRY_DELAY_S)
+                client = self._client_of(redirect.group, redirect.addresses)
 
     # volumes
 
@@ -234,17 +246,17 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("CreateVolume", request)  # type: ignore[no-any-return]
 
     def volumes(self) -> list[admin_pb2.Volume]:
-        """The volumes of all Raft groups. Fails if one of them does not answer."""
+        """Return the volumes of all Raft groups. Fails if any group does not answer."""
         reply = self.own_list()
         if not reply.has_groups:
             return list(reply.volumes)
-        own = reply.volumes[0].group if reply.volumes else 0
-        others = [client for number, client in self.each_group().items() if number != own]
+        own_group = reply.volumes[0].group if reply.volumes else 0
+        others = [client for number, client in self.each_group().items() if number != own_group]
         with ThreadPoolExecutor(len(others) or 1, "groups") as pool:
             return all_volumes([reply, *pool.map(AdminClient.own_list, others)], self.volume)
 
     def own_list(self, *, attaching: str = "") -> admin_pb2.ListVolumesReply:
-        """List the volumes of this client's Raft group. `attaching`: only those with a junction to this one."""
+        """List the volumes of this client's Raft group. With `attaching`, list only those with a junction to that volume."""
         return self._call("ListVolumes", admin_pb2.ListVolumesRequest(junction_target=attaching), reads=True)  # type: ignore[no-any-return]
 
     def own_volumes(self) -> list[admin_pb2.Volume]:
@@ -261,14 +273,14 @@ class AdminClient(FileCalls, AccessCalls):
     def destroy_volume(
         self, name: str, *, force: bool, check_only: bool = False, begin_only: bool = False
     ) -> admin_pb2.DestroyVolumeReply:
-        """Destroy a volume. After `begin_only`, nothing needs its objects, but its record still names their store."""
+        """Destroy a volume. With `begin_only`, stop when its objects are unneeded but its record still names their store."""
         request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only, begin_only=begin_only)
-        return self._call("DestroyVolume", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
+        return self._call("DestroyVolume", request, timeout_s=_TREE_TIMEOUT_S)  # type: ignore[no-any-return]
 
     def move_volume(self, name: str, group: int, *, replace_copy: bool = False) -> admin_pb2.MoveStatus:
         """Begin a move to another Raft group, without waiting for it."""
         request = admin_pb2.MoveVolumeRequest(volume=name, group=group, replace_copy=replace_copy)
-        return self._call("MoveVolume", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
+        return self._call("MoveVolume", request, reads=True)  # type: ignore[no-any-return]  # idempotent
 
     def abort_move(self, name: str, *, force: bool = False) -> admin_pb2.MoveStatus:
         return self._call("AbortMove", admin_pb2.AbortMoveRequest(volume=name, force=force), reads=True)  # type: ignore[no-any-return]
@@ -279,21 +291,24 @@ class AdminClient(FileCalls, AccessCalls):
     # backups
 
     def backup_settings(self) -> admin_pb2.BackupSettings:
-        """Where the backups go, with their recovery key."""
+        """Return the store and the recovery key of the backups."""
         return self._call("GetBackups", admin_pb2.GetBackupsRequest(), reads=True)  # type: ignore[no-any-return]
 
     def set_backups(self, store: str, key: bytes, *, unless_set: bool = False) -> admin_pb2.SetBackupsReply:
-        """Set up backups, or with an empty `store` turn them off. `unless_set`: only if neither was ever done."""
+        """Set up backups, or turn them off if `store` is empty. With `unless_set`, keep any earlier choice."""
         request = admin_pb2.SetBackupsRequest(store=store, secret=key, unless_set=unless_set)
         return self._call("SetBackups", request, timeout_s=2 * _TIMEOUT_S)  # type: ignore[no-any-return]
 
     def run_backup(self, volume: str) -> admin_pb2.Backup:
         """Make an earlier backup of a volume."""
-        return self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_LONG_S)  # type: ignore[no-any-return]
+        return self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_LONG_TIMEOUT_S)  # type: ignore[no-any-return]
 
     def flush_backups(self, *, whole_log: bool = False) -> None:
-        """Wait until the store has all changes of this Raft group. `whole_log`: also the entries that change no file."""
-        self._call("FlushBackups", admin_pb2.FlushBackupsRequest(whole_log=whole_log), timeout_s=_LONG_S, reads=True)
+        """Wait until the backup store has all changes of this Raft group.
+
+        With `whole_log`, also wait for log entries that change no file.
+        """
+        self._call("FlushBackups", admin_pb2.FlushBackupsRequest(whole_log=whole_log), timeout_s=_LONG_TIMEOUT_S, reads=True)
 
     def delete_backup(self, backup: admin_pb2.Backup) -> bool:
         """Delete a backup, even if its volume no longer exists. Returns whether it had a snapshot."""
@@ -307,29 +322,29 @@ class AdminClient(FileCalls, AccessCalls):
             return bool(self._call("DeleteBackup", request, reads=True).had_snapshot)
 
     def kept_for_backups(self, volume: str) -> int:
-        """The number below which the volume must delete no slice, because listed backups may need it."""
+        """Return the slice number below which the volume must not delete slices, because listed backups may need them."""
         return int(self._call("KeptForBackups", admin_pb2.KeptForBackupsRequest(volume=volume), reads=True).slices_below)
 
     def kept_data(self, volume: str) -> admin_pb2.KeptDataReply:
-        """What keeps removed data of the volume in its store."""
+        """Return the reasons for which removed data of the volume is still in its store."""
         reply: admin_pb2.KeptDataReply = self._call("KeptData", admin_pb2.KeptDataRequest(volume=volume), reads=True)
         return reply
 
     def note_rehearsal(self, archive: str, error: str, warning: str, *, needs_base: bool = False) -> None:
-        """Record a rehearsal's result. `needs_base`: the stored state is damaged, so the leader writes it again."""
+        """Record a rehearsal's result. Set `needs_base` if the stored state is damaged, so that the leader rewrites it."""
         request = admin_pb2.NoteRehearsalRequest(archive=archive, error=error, warning=warning, needs_base=needs_base)
         self._call("NoteRehearsal", request, reads=True)
 
     # dumps
 
     def dump(self, volume: str, path: bytes) -> Iterator[bytes]:
-        """A dump of a volume or of a directory in it, piece by piece."""
+        """Stream a dump of a volume, or of a directory in it."""
         for piece in self._pieces("Dump", admin_pb2.DumpRequest(volume=volume, path=path)):
             yield piece.data
 
     def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool) -> admin_pb2.LoadProgress:
         request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt)
-        return self._call("BeginLoad", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
+        return self._call("BeginLoad", request, reads=True)  # type: ignore[no-any-return]  # idempotent
 
     def load_nodes(self, volume: int, batch: int, nodes: bytes) -> None:
         request = admin_pb2.LoadNodesRequest(volume_id=volume, batch=batch, nodes=nodes)
@@ -344,15 +359,15 @@ class AdminClient(FileCalls, AccessCalls):
     def remove_tree(
         self, volume: str, path: bytes, *, skip_trash: bool, ino: int = 0, as_root: bool = False
     ) -> admin_pb2.RemoveTreeReply:
-        """Remove a tree as this process's user, or as root. `ino`: remove only this inode; ESTALE otherwise."""
-        who = (0, 0, []) if as_root else (*own_user(), own_groups())
+        """Remove a tree as this process's user, or as root. If `ino` is set and `path` is another inode, fail with ESTALE."""
+        uid, gid, groups = (0, 0, []) if as_root else (*own_user(), own_groups())
         request = admin_pb2.RemoveTreeRequest(
-            volume=volume, path=path, skip_trash=skip_trash, uid=who[0], gid=who[1], groups=who[2], ino=ino
+            volume=volume, path=path, skip_trash=skip_trash, uid=uid, gid=gid, groups=groups, ino=ino
         )
-        return self._call("RemoveTree", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
+        return self._call("RemoveTree", request, timeout_s=_TREE_TIMEOUT_S)  # type: ignore[no-any-return]
 
     def trash(self, volume: str) -> Iterator[admin_pb2.TrashPage]:
-        """What is in the trash, page by page."""
+        """Stream the contents of the trash, page by page."""
         return self._pieces("ListTrash", admin_pb2.ListTrashRequest(volume=volume))
 
     def recent_trash(self, volume: str, search: bytes, start: Sequence[int]) -> admin_pb2.RecentTrashReply:
@@ -360,7 +375,9 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("RecentTrash", request, reads=True)  # type: ignore[no-any-return]
 
     def restore(self, volume: str, moves: Sequence[admin_pb2.RestoreMove]) -> list[admin_pb2.RestoreResult]:
-        return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves), timeout_s=_LONG_S).moved)
+        return list(
+            self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves), timeout_s=_LONG_TIMEOUT_S).moved
+        )
 
     def read_snapshots(self, volume: str, path: bytes, encoded: bytes = b"") -> admin_pb2.ReadSnapshotsReply:
         request = admin_pb2.ReadSnapshotsRequest(volume=volume, path=path, request=encoded)
@@ -368,11 +385,11 @@ class AdminClient(FileCalls, AccessCalls):
 
     def change_snapshots(self, volume: str, path: bytes, encoded: bytes) -> bytes:
         request = admin_pb2.ChangeSnapshotsRequest(volume=volume, path=path, request=encoded)
-        return bytes(self._call("ChangeSnapshots", request, _WHOLE_TREE_S).response)
+        return bytes(self._call("ChangeSnapshots", request, _TREE_TIMEOUT_S).response)
 
     def restore_snapshot(self, volume: str, path: bytes, snapshot: bytes) -> str:
         request = admin_pb2.RestoreSnapshotRequest(volume=volume, path=path, snapshot=snapshot)
-        return str(self._call("RestoreSnapshot", request, _WHOLE_TREE_S).result_json)
+        return str(self._call("RestoreSnapshot", request, _TREE_TIMEOUT_S).result_json)
 
     # quotas
 
@@ -382,9 +399,12 @@ class AdminClient(FileCalls, AccessCalls):
     # junctions
 
     def set_junction(self, volume: str, path: bytes, target: str) -> str:
-        """Attach the volume `target` at a path, or detach with "". Returns which of the directory's protection that hides."""
+        """Attach the volume `target` at `path`, or detach if `target` is empty.
+
+        Returns a description of the directory's protection that the junction hides, or an empty string.
+        """
         request = admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target)
-        return str(self._call("SetJunction", request, timeout_s=_LONG_S).hidden_protection)
+        return str(self._call("SetJunction", request, timeout_s=_LONG_TIMEOUT_S).hidden_protection)
 
     def set_policy(self, volume: str, path: bytes, policy: str, ino: int = 0) -> None:
         self._call("SetPolicy", policy_pb2.SetPolicyRequest(volume=volume, path=path, policy=policy, ino=ino))
@@ -397,7 +417,7 @@ class AdminClient(FileCalls, AccessCalls):
     def grants(self, name: str = "") -> admin_pb2.ListGrantsReply:
         """All grants, or the grants and sessions of one name."""
         reply: admin_pb2.ListGrantsReply = self._call("ListGrants", admin_pb2.ListGrantsRequest(name=name), reads=True)
-        self._locate(reply.other_groups)
+        self._resolve_addresses(reply.other_groups)
         return reply
 
     def own_grants(self) -> list[str]:
@@ -407,19 +427,19 @@ class AdminClient(FileCalls, AccessCalls):
     # activity
 
     def overview(self, volume: str = "") -> activity_pb2.OverviewReply:
-        """What one volume, or all, did in the last seconds."""
+        """Return the activity of the last few seconds, for one volume or for all."""
         return self._call("Activity.Overview", activity_pb2.OverviewRequest(volume=volume), reads=True)  # type: ignore[no-any-return]
 
     def mounts(self, request: activity_pb2.MountsRequest) -> activity_pb2.MountsReply:
         return self._call("Activity.Mounts", request, reads=True)  # type: ignore[no-any-return]
 
     def history(self, volume: str, span_s: int) -> activity_pb2.HistoryReply:
-        """A volume's usage in the last `span_s` seconds; 0: as far back as it is known."""
+        """Return a volume's usage over the last `span_s` seconds, or its whole recorded history if `span_s` is 0."""
         request = activity_pb2.HistoryRequest(volume=volume, span_s=span_s)
         return self._call("Activity.History", request, reads=True)  # type: ignore[no-any-return]
 
     def timeline(self) -> activity_pb2.TimelineReply:
-        """What all mounts did in the last hour, as far as the present leader has seen it."""
+        """Return the activity of all mounts in the last hour, as far as the current leader has seen it."""
         return self._call("Activity.Timeline", activity_pb2.TimelineRequest(), reads=True)  # type: ignore[no-any-return]
 
     def nearly_full(self) -> list[activity_pb2.Limit]:
@@ -429,79 +449,92 @@ class AdminClient(FileCalls, AccessCalls):
     # one node
 
     def status(self, *, brief: bool = False) -> admin_pb2.StatusReply:
-        """One node's status. `brief`: list only sessions whose certificate expires soon, count all by CA, count no inodes."""
+        """Return one node's status.
+
+        A `brief` status counts the sessions by CA, lists only those whose certificate expires soon, and does not count inodes.
+        """
         return self._call_node("Status", admin_pb2.StatusRequest(brief=brief))  # type: ignore[no-any-return]
 
     def checkpoint(self) -> int:
-        """Make the state durable without the log; returns its index."""
+        """Write a checkpoint of one node's state, and return its log index."""
         return int(self._call_node("Checkpoint", admin_pb2.CheckpointRequest()).index)
 
     def digest(self, index: int, timeout_s: float) -> admin_pb2.DigestReply:
-        """The digest of the state at a marker's index. The node waits up to `timeout_s` until it has reached the index."""
+        """Return the digest of the state at a marker's index. The node waits up to `timeout_s` to reach that index."""
         request = admin_pb2.DigestRequest(index=index, timeout_ms=int(timeout_s * 1000))
         return self._call_node("Digest", request, timeout_s=timeout_s + self._timeout_s)  # type: ignore[no-any-return]
 
     def slices_in_use(self, volume: str = "", *, copies: bool = False) -> Iterator[admin_pb2.SlicesInUsePiece]:
-        """The slices that the metadata refer to, piece by piece, at one moment after this call. `copies`: for a store of
-        copies, with sizes and volumes. With several Raft groups, it needs `copies` or the `volume` that matters."""
+        """Stream the slices that the metadata refers to, as of one moment after this call.
+
+        `copies` is for a store of copies, and adds sizes and volumes. A cluster with several Raft groups requires `copies` or
+        `volume`.
+        """
         return self._pieces("SlicesInUse", admin_pb2.SlicesInUseRequest(copies=copies, volume=volume))
 
     def save_image(self) -> Iterator[admin_pb2.ImagePiece]:
-        """The state, piece by piece. While the node saves it, pieces without data show the progress."""
+        """Stream a state image. While the node saves it, pieces without data report the progress."""
         return self._pieces("SaveImage", admin_pb2.SaveImageRequest())
 
     def repair(self, request: raft_pb2.Repair) -> int:
-        """Change keys of a damaged state; returns how many. ESTALE: the state has changed since, and nothing was done."""
-        return int(self._call("Repair", request, timeout_s=_LONG_S).changes)
+        """Change keys of a damaged state, and return the number of changes.
+
+        Fails with ESTALE, and without effect, if the state has changed since the repair was planned.
+        """
+        return int(self._call("Repair", request, timeout_s=_LONG_TIMEOUT_S).changes)
 
     def changelog_stat(self, volume: str = "") -> changelog_pb2.StatReply:
         """The range of one node's changelog. `volume` selects the Raft group that has this volume."""
         request = changelog_pb2.StatRequest(volume=volume)
-        return next(self._referred(lambda client: [AdminClient._call_node(client, "Changelog.Stat", request)]))  # type: ignore[no-any-return]
+        return next(self._follow_referrals(lambda client: [AdminClient._call_node(client, "Changelog.Stat", request)]))  # type: ignore[no-any-return]
 
     def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
-        """Changes as they happen, from the first node that provides them, until that node stops. If a node no longer has the
-        requested changes, or has damaged ones, the next node is tried."""
-        return self._referred(partial(AdminClient._watch_here, request=request))
+        """Stream changes from the first node that can provide them, until that node stops.
+
+        If a node has trimmed the requested changes, or they are damaged there, the next node is tried.
+        """
+        return self._follow_referrals(partial(AdminClient._watch_here, request=request))
 
     def _watch_here(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
-        refused: ClientError | None = None
+        best_error: ClientError | None = None
         for node in self.addresses:
-            begun, stream = False, None
+            has_yielded, stream = False, None
             try:
-                self._reach(node)
+                self._check_reachable(node)
                 stream = changelog_pb2_grpc.ChangelogStub(self._channel(node)).Watch(request, **self._options(None))
-                for told in stream:
-                    begun = True
-                    yield told
+                for batch in stream:
+                    has_yielded = True
+                    yield batch
                 return
-            except _NotHere as nobody:
-                refused = refused or nobody.error
+            except _NotHere as unreachable:
+                best_error = best_error or unreachable.error
             except grpc.RpcError as error:
-                why = self._failure(node, error, reads=True).error
-                if begun or error.code() not in _OTHERS_MAY or isinstance(why, _Referred):
-                    raise why from error
-                if refused is None or refused.exit_code == ExitCode.UNAVAILABLE:
-                    refused = why
+                failure = self._failure(node, error, reads=True).error
+                if has_yielded or error.code() not in _NODE_LOCAL_CODES or isinstance(failure, _Referred):
+                    raise failure from error
+                if best_error is None or best_error.exit_code == ExitCode.UNAVAILABLE:
+                    best_error = failure
             finally:
                 if stream is not None:
                     stream.cancel()
-        assert refused is not None
-        raise refused
+        assert best_error is not None
+        raise best_error
 
     def mirror_status(self) -> changelog_pb2.MirrorStatusReply:
         return self._call("Mirror.Status", changelog_pb2.MirrorStatusRequest(), reads=True)  # type: ignore[no-any-return]
 
     def promote_mirror(self, *, force: bool) -> changelog_pb2.PromoteReply:
         """Promote this mirror, so that it replaces its source."""
-        return self._call("Mirror.Promote", changelog_pb2.PromoteRequest(force=force), timeout_s=_LONG_S)  # type: ignore[no-any-return]
+        return self._call("Mirror.Promote", changelog_pb2.PromoteRequest(force=force), timeout_s=_LONG_TIMEOUT_S)  # type: ignore[no-any-return]
 
     def hand_over(self, request: changelog_pb2.HandOverRequest) -> None:
         self._call("Mirror.HandOver", request)
 
     def turn_mirror(self, source: str) -> int:
         """Make a mirror follow its source at new addresses, or its successor; returns the index from which it follows."""
-        return int(self._call("Mirror.Follow", changelog_pb2.FollowOwnerRequest(source=source), timeout_s=_LONG_S).index)
+        return int(
+            self._call("Mirror.Follow", changelog_pb2.FollowOwnerRequest(source=source), timeout_s=_LONG_TIMEOUT_S).index
+        )
 
     def mirrors(self) -> list[changelog_pb2.KnownMirror]:
         """The mirrors of this cluster."""
@@ -525,24 +558,29 @@ class AdminClient(FileCalls, AccessCalls):
         self._call("Mirror.Report", request)
 
     def set_mirror_store(self, url: str, only: Sequence[str] = ()) -> None:
-        """Set the store for the mirror's copies of the data; empty: no copies. `only`: copy these volumes; none = all."""
+        """Set the store for the mirror's copies of the data. An empty `url` turns copying off.
+
+        If `only` is not empty, only those volumes are copied.
+        """
         self._call("Mirror.SetStore", changelog_pb2.SetStoreRequest(url=url, only=only))
 
     def mirror_arrived(self, after: int) -> changelog_pb2.ArrivedReply:
         """Slices that the mirror received after a position."""
         return self._call("Mirror.Arrived", changelog_pb2.ArrivedRequest(after=after), reads=True)  # type: ignore[no-any-return]
 
-    def mirror_copied(self, told: changelog_pb2.CopyReport) -> None:
+    def mirror_copied(self, report: changelog_pb2.CopyReport) -> None:
         """Report the progress of copying."""
-        self._call("Mirror.Copied", told, reads=True)  # repeating it changes nothing
+        self._call("Mirror.Copied", report, reads=True)  # idempotent
 
     # the cluster
 
     def members(self, *, at_leader: bool = False) -> admin_pb2.MembersReply:
-        """The members as one node sees them. `at_leader`: ask the node that has last led for this client, if it answers."""
+        """Return the members as one node sees them. With `at_leader`, try the last known leader first."""
         if at_leader and self._leader:
             with suppress(_NotHere):
-                return self._at(self._leader, "Members", admin_pb2.MembersRequest(), None, reads=True, relay=self._relays)  # type: ignore[no-any-return]
+                return self._call_once(
+                    self._leader, "Members", admin_pb2.MembersRequest(), None, reads=True, relay=self._relays
+                )  # type: ignore[no-any-return]
         return self._call_node("Members", admin_pb2.MembersRequest())  # type: ignore[no-any-return]
 
     def add_member(self, name: str, incarnation: str, peer: str, client: str, admin: str) -> admin_pb2.MembersReply:
@@ -550,7 +588,7 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("AddMember", request)  # type: ignore[no-any-return]
 
     def introduce(self, peers: Mapping[str, str]) -> None:
-        """Tell one node at which peer addresses to look for these members."""
+        """Send one node the peer addresses of these members."""
         self._call_node("Introduce", admin_pb2.IntroduceRequest(peers=peers))
 
     def promote_member(self, name: str) -> admin_pb2.MembersReply:
@@ -574,8 +612,10 @@ class AdminClient(FileCalls, AccessCalls):
         return self._call("Finalize", admin_pb2.FinalizeRequest())  # type: ignore[no-any-return]
 
     def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
-        """Log a marker; every node digests a range of keys at its index. The range continues that of the marker `follows`,
-        whose end was `after`."""
+        """Append a marker to the log. At its index, every node computes the digest of a range of keys.
+
+        The range continues that of the marker at index `follows`, which ended at the key `after`.
+        """
         request = admin_pb2.MarkDigestRequest(previous_index=follows, after=after)
         return self._call("MarkDigest", request, reads=True)  # type: ignore[no-any-return]
 
@@ -591,47 +631,56 @@ class AdminClient(FileCalls, AccessCalls):
         return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": metadata}
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
-        """The pieces of a streamed answer, from the node that `_call` would find. The stream has no deadline: the node ends one
-        that stalls, and keepalive notices a dead node."""
-        return self._referred(lambda client: AdminClient._call_leader(client, method, request, math.inf, reads=True))
+        """Make a streaming call to the leader, and yield its replies.
 
-    def _continued(self, node: str, first: list[Any], rest: Iterator[Any]) -> Iterator[Any]:
-        """Yield the pieces of a stream that has begun. Raises ClientError."""
+        The stream needs no deadline: the node closes it if it stalls, and keepalives detect a dead node.
+        """
+        return self._follow_referrals(lambda client: AdminClient._call_leader(client, method, request, math.inf, reads=True))
+
+    def _continue_stream(self, node: str, first: list[Any], rest: Iterator[Any]) -> Iterator[Any]:
+        """Yield the pieces in `first`, and then the rest of their stream. Raises ClientError."""
         yield from first
         try:
             yield from rest
         except grpc.RpcError as error:
-            if _BROKE in str(failure := self._failure(node, error, reads=True).error):  # these calls only read
+            failure = self._failure(node, error, reads=True).error
+            if _BROKEN_CONNECTION_TEXT in str(failure):  # streaming calls only read, so nothing can have taken effect
                 failure = ClientError(f"the connection to {node} broke; repeat the command", exit_code=failure.exit_code)
             raise failure from error
 
     def _call(self, method: str, request: Any, timeout_s: float | None = None, *, reads: bool = False) -> Any:
-        """Call the leader, wherever it is. `reads`: the call may be repeated."""
-        return next(self._referred(lambda client: [AdminClient._call_leader(client, method, request, timeout_s, reads=reads)]))
+        """Call the leader, following redirects and referrals. Set `reads` if the call is safe to repeat."""
+        return next(
+            self._follow_referrals(lambda client: [AdminClient._call_leader(client, method, request, timeout_s, reads=reads)])
+        )
 
     def _call_leader(self, method: str, request: Any, timeout_s: float | None, *, reads: bool) -> Any:
         rounds = self._rounds(may_be_stale=reads)
         while True:
             failures = next(rounds)
-            line = [self._leader, *self.addresses] if self._leader else list(self.addresses)
-            asked: dict[str, int] = {}
-            named: dict[str, str | None] = {}  # the leader according to each node; None if the node was not reached
-            while line and sum(asked.values()) < len(self.addresses) + _HOPS_MAX:
-                node = line.pop(0)
-                if asked.get(node, 0) >= 2 or (node in asked and node != self._leader):
+            queue = [self._leader, *self.addresses] if self._leader else list(self.addresses)
+            attempts: dict[str, int] = {}
+            leader_hints: dict[str, str | None] = {}  # the leader according to each node; None if the node was not reached
+            while queue and sum(attempts.values()) < len(self.addresses) + _HOPS_MAX:
+                node = queue.pop(0)
+                if attempts.get(node, 0) >= 2 or (node in attempts and node != self._leader):
                     continue
-                asked[node] = asked.get(node, 0) + 1
+                attempts[node] = attempts.get(node, 0) + 1
                 try:
-                    return self._at(node, method, request, timeout_s, reads=reads, relay=self._relays)
-                except _NotHere as refused:
-                    failures.append(refused)
-                    self._leader, named[node] = refused.leader or "", refused.leader
-                    followers = [other for other, leader in named.items() if leader and named.get(leader, "") is None]
+                    return self._call_once(node, method, request, timeout_s, reads=reads, relay=self._relays)
+                except _NotHere as failure:
+                    failures.append(failure)
+                    self._leader = failure.leader or ""
+                    leader_hints[node] = failure.leader
+                    # A follower that names a leader which this client could not reach can relay the call.
+                    followers = [
+                        other for other, leader in leader_hints.items() if leader and leader_hints.get(leader, "") is None
+                    ]
                     if followers and not self._relays:
                         self._leader, self._relays_until_s = followers[0], time.monotonic() + referral.RELAY_S
                     if self._leader:
-                        line.insert(0, self._leader)
-            self._relays_until_s = 0.0  # the leader is probably dead, and the next one within reach
+                        queue.insert(0, self._leader)
+            self._relays_until_s = 0.0  # stop relaying: the leader is probably dead, and its successor may be reachable
 
     def _call_node(self, method: str, request: Any, timeout_s: float | None = None) -> Any:
         """Call the first node that answers. Waits for a starting node as long as for an election."""
@@ -640,79 +689,86 @@ class AdminClient(FileCalls, AccessCalls):
             failures = next(rounds)
             for node in self.addresses:
                 try:
-                    return self._at(node, method, request, timeout_s, reads=True)
-                except _NotHere as refused:
-                    failures.append(refused)
+                    return self._call_once(node, method, request, timeout_s, reads=True)
+                except _NotHere as failure:
+                    failures.append(failure)
 
     def _rounds(self, *, may_be_stale: bool) -> Iterator[list[_NotHere]]:
-        """Yield a list for the failures of each round over the nodes. Raises ClientError when asking again makes no sense.
-        `may_be_stale`: a broken connection gets one more round, because gRPC may notice only now that a node has restarted."""
+        """Pace the rounds of attempts over all nodes. Each round gets a list, to which the caller appends its failures.
+
+        Raises ClientError when another round would be pointless. With `may_be_stale`, a broken connection gets one more round,
+        because gRPC may notice only now that a node has restarted.
+        """
         until_s = time.monotonic() + self.election_s
         while True:
             failures: list[_NotHere] = []
             yield failures
-            until_s += sum(one.worked_s for one in failures)
-            if not (may_be_stale and any(_BROKE in str(one) for one in failures)):
-                told = [one for one in failures if one.leader is not None]
-                if not told or time.monotonic() > until_s:
-                    raise (told or failures)[-1].error
-                time.sleep(_AGAIN_S)
+            until_s += sum(failure.worked_s for failure in failures)
+            if not (may_be_stale and any(_BROKEN_CONNECTION_TEXT in str(failure) for failure in failures)):
+                retryable = [failure for failure in failures if failure.leader is not None]
+                if not retryable or time.monotonic() > until_s:
+                    raise (retryable or failures)[-1].error
+                time.sleep(_RETRY_DELAY_S)
             may_be_stale = False
 
-    def _at(self, node: str, method: str, request: Any, timeout_s: float | None, *, reads: bool, relay: bool = False) -> Any:
+    def _call_once(
+        self, node: str, method: str, request: Any, timeout_s: float | None, *, reads: bool, relay: bool = False
+    ) -> Any:
         """Call this node. Raises _NotHere when the call had no effect (or only reads), otherwise ClientError."""
-        self._reach(node)
+        self._check_reachable(node)
         service, _, name = method.rpartition(".")
         call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channel(node)), name)
         began_s = time.monotonic()
         try:
-            answer = call(request, **self._options(timeout_s or self._timeout_s, relay=relay))
+            reply = call(request, **self._options(timeout_s or self._timeout_s, relay=relay))
             if isinstance(call, grpc.UnaryStreamMultiCallable):  # a refusal comes in place of the first piece
-                answer = self._continued(node, list(itertools.islice(answer, 1)), answer)
+                reply = self._continue_stream(node, list(itertools.islice(reply, 1)), reply)
         except grpc.RpcError as error:
             failure = self._failure(node, error, reads=reads)
             if isinstance(failure.error, _Referred):
                 raise failure.error from None
-            if (timeout_s or 0) >= _LONG_S and is_interruption(error):  # other calls must not repeat a slow refusal
+            # Only an interrupted long call extends the retry deadline. Otherwise a slow refusal would be retried forever.
+            if (timeout_s or 0) >= _LONG_TIMEOUT_S and is_interruption(error):
                 failure.worked_s = time.monotonic() - began_s
             may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or NOT_SENT in (error.details() or ""))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                may_resend, self.addresses = True, tuple(sorted(self.addresses, key=lambda one: one == node))
+                may_resend = True
+                self.addresses = tuple(sorted(self.addresses, key=lambda address: address == node))  # try this node last
             if failure.leader is not None or may_resend:
                 raise failure from error
             raise failure.error from error
-        self._served.add(node)
-        return answer
+        self._verified_nodes.add(node)
+        return reply
 
-    def _reach(self, node: str) -> None:
-        """Check that something listens there: gRPC would need 20 s to find out that nothing does."""
+    def _check_reachable(self, node: str) -> None:
+        """Raise _NotHere unless `node` accepts TCP connections. gRPC would need 20 s to detect that it does not."""
         if node in self._channels:
             return
         address = parse_address(node)
         try:
             socket.getaddrinfo(address.host, address.port)
         except (OSError, UnicodeError) as error:  # a mistyped path arrives here too, and must not get advice about TLS
-            unknown = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
-            raise _NotHere(ClientError(unknown, exit_code=ExitCode.UNAVAILABLE), None) from error
-        if (why := self._access.refusal(address)) is not None:
-            raise _NotHere(ClientError(f"{node}: {why}", exit_code=ExitCode.DENIED), None)
+            message = f"cannot find the host {address.host!r}; check the name, or the path if you meant a mountpoint"
+            raise _NotHere(ClientError(message, exit_code=ExitCode.UNAVAILABLE), None) from error
+        if (reason := self._access.refusal(address)) is not None:
+            raise _NotHere(ClientError(f"{node}: {reason}", exit_code=ExitCode.DENIED), None)
         try:
             socket.create_connection((address.host, address.port), _CONNECT_S).close()
         except OSError as error:
-            raise _NotHere(self._nobody(node), None) from error
+            raise _NotHere(self._no_server_error(node), None) from error
 
     def _channel(self, node: str) -> grpc.Channel:
         tls = self._access.tls
-        if tls is not None and (contents := tls.contents()) != self._made_with:
-            self._replaced += self._channels.values()
-            self._channels, self._made_with = {}, contents
+        if tls is not None and (contents := tls.contents()) != self._channel_certificates:
+            self._old_channels += self._channels.values()
+            self._channels, self._channel_certificates = {}, contents
         if node not in self._channels:
             options = [
                 ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
                 ("grpc.enable_http_proxy", 0),
-                ("grpc.keepalive_time_ms", ALIVE_MS),  # a waiting stream notices that the node is gone
-                ("grpc.keepalive_timeout_ms", ALIVE_MS),
-                ("grpc.min_reconnect_backoff_ms", ALIVE_MS),  # this also limits how long connecting may take, including TLS
+                ("grpc.keepalive_time_ms", KEEPALIVE_MS),  # a waiting stream notices that the node is gone
+                ("grpc.keepalive_timeout_ms", KEEPALIVE_MS),
+                ("grpc.min_reconnect_backoff_ms", KEEPALIVE_MS),  # this also limits how long connecting may take, including TLS
             ]
             self._channels[node] = (
                 grpc.insecure_channel(node, options=options)
@@ -721,17 +777,17 @@ class AdminClient(FileCalls, AccessCalls):
             )
         return self._channels[node]
 
-    def _nobody(self, node: str) -> ClientError:
+    def _no_server_error(self, node: str) -> ClientError:
         advice = (
             "If it has stopped, start it again with 'keelfs server --data DIR', where DIR is its existing data directory. "
-            "Otherwise name the right address with --admin, also if the nodes of another user's mount have moved."
+            "Otherwise name the right address with --admin. You also need that if the nodes of another user's mount have moved."
             if self.group == 1
-            else f"Start that node. If it runs, its log says why Raft group {self.group} does not."
+            else f"Start that node. If it is running, its log says why Raft group {self.group} is not."
         )
         return ClientError(f"no server answers on the admin address {node}. {advice}", exit_code=ExitCode.UNAVAILABLE)
 
     def _failure(self, node: str, error: grpc.RpcError, *, reads: bool) -> _NotHere:
-        """Interpret a node's error or silence. `leader` is set when asking again makes sense."""
+        """Translate a gRPC error from `node`. The result's `leader` is not None if a retry may succeed."""
         code, details = error.code(), error.details() or ""
         trailers = trailers_of(error)
         if code is grpc.StatusCode.UNAVAILABLE and "keelfs-reason" not in trailers and "keelfs-leader" not in trailers:
@@ -741,59 +797,64 @@ class AdminClient(FileCalls, AccessCalls):
         if code is grpc.StatusCode.UNAUTHENTICATED and self._access.tls is not None:
             return _NotHere(admin_port_failure(self._access.tls.files, node, details), None)
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            late = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
-            return _NotHere(late, None)
+            timeout = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
+            return _NotHere(timeout, None)
         if code is grpc.StatusCode.UNIMPLEMENTED and not trailers:
             return _NotHere(ClientError(f"the server at {node} does not know this call; upgrade the servers"), None)
         if trailers.get("keelfs-reason") == referral.REASON and trailers.get(referral.GROUP_KEY, "").isdecimal():
-            there = _told(trailers.get(referral.ADDRESSES_KEY, "").split(","), parse_address(node))
-            return _NotHere(_Referred(int(trailers[referral.GROUP_KEY]), there), None)
-        number = trailers.get("keelfs-errno", "")
-        value = int(number) if number.isdigit() else 0
-        name = _errno.errorcode.get(value, "")
+            addresses = _resolve_wildcards(trailers.get(referral.ADDRESSES_KEY, "").split(","), parse_address(node))
+            return _NotHere(_Referred(int(trailers[referral.GROUP_KEY]), addresses), None)
+        errno_text = trailers.get("keelfs-errno", "")
+        errno = int(errno_text) if errno_text.isdigit() else 0
+        name = _errno.errorcode.get(errno, "")
         text = _CALL_NAME.sub("this", (details or code.name).removeprefix(f"{name}: "))
-        shown = f"{text} ({name})" if name else text
-        told = ClientError(shown, exit_code=_EXIT.get(code, ExitCode.FAILURE), errno=value)
+        message = f"{text} ({name})" if name else text
+        client_error = ClientError(message, exit_code=_EXIT_CODES.get(code, ExitCode.FAILURE), errno=errno)
         if "keelfs-junction" in trailers:
-            told = BelowJunction(shown, trailers["keelfs-junction"])
+            client_error = BelowJunction(message, trailers["keelfs-junction"])
         reason = trailers.get("keelfs-reason", "")
-        again = code is grpc.StatusCode.UNAVAILABLE and (reason in _NOT_DONE or (reads and reason == "no-quorum"))
-        return _NotHere(told, trailers.get("keelfs-leader", "") if again else None)
+        is_retryable = code is grpc.StatusCode.UNAVAILABLE and (
+            reason in _RETRYABLE_REASONS or (reads and reason == "no-quorum")
+        )
+        return _NotHere(client_error, trailers.get("keelfs-leader", "") if is_retryable else None)
 
     def _unreachable(self, node: str, details: str) -> ClientError:
         """The error for a node that could not be reached, or did not answer."""
         if "Connection refused" in details:
-            return self._nobody(node)
-        if node in self._served:
-            why = f"the connection to {node} {_BROKE}; check before you repeat it"
-            return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
+            return self._no_server_error(node)
+        if node in self._verified_nodes:
+            message = f"the connection to {node} {_BROKEN_CONNECTION_TEXT}; check before you repeat it"
+            return ClientError(message, exit_code=ExitCode.UNAVAILABLE)
         tls = self._access.tls
         if tls is None:
-            why = f"{node} does not answer like the admin port of a KeelFS server. {port_advice(node)}. {TLS_ADVICE}"
-            return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
-        if _GIVEN_UP in details:
-            why = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"
-            return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
+            message = f"{node} does not answer like the admin port of a KeelFS server. {port_advice(node)}. {TLS_ADVICE}"
+            return ClientError(message, exit_code=ExitCode.UNAVAILABLE)
+        if _SILENT_PEER_TEXT in details:
+            message = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"
+            return ClientError(message, exit_code=ExitCode.UNAVAILABLE)
         return admin_port_failure(tls.files, node, details)
 
 
-def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:
-    return tuple([str(parse_address(one).told_by(node)) for one in addresses])
+def _resolve_wildcards(addresses: Iterable[str], node: Address) -> tuple[str, ...]:
+    """Replace wildcard hosts, such as 0.0.0.0, with the host of the `node` that reported the addresses."""
+    return tuple([str(parse_address(address).told_by(node)) for address in addresses])
 
 
 def client_for(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> AdminClient:
-    """An AdminClient with the TLS settings for a command's target."""
+    """Return an AdminClient with the TLS settings for a command's target."""
     site = settings_for(target)
     tls = site.tls_files((addresses,) if isinstance(addresses, str) else addresses)
     return AdminClient(addresses, timeout_s, tls=tls, insecure=site.insecure)
 
 
 def admin(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> closing[AdminClient]:
-    """The client that `client_for` gives, for a `with` statement that closes it."""
+    """Like `client_for`, but return a context manager that closes the client."""
     return closing(client_for(addresses, timeout_s, target=target))
 
 
-def asked(server: str, admin_at: str, target: str = "") -> AbstractContextManager[AdminClient]:
-    """An `admin` client for the cluster to which `server` belongs, as a command's arguments name it. `target`: the argument
-    that led to `server`, if that is another."""
+def cluster_client(server: str, admin_at: str, target: str = "") -> AbstractContextManager[AdminClient]:
+    """Return a self-closing client for the cluster that a command's arguments `server` and `admin_at` name.
+
+    If `server` was derived from another argument, pass that as `target`, which selects the TLS settings.
+    """
     return admin(server_admin_addresses(server, admin_at), target=target or server)

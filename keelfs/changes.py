@@ -29,36 +29,39 @@ from keelfs.mount_client import calls_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2, text_names
 
-PATIENCE_S: Final = 60.0
-_AGAIN_S: Final = 0.3
+RETRY_TIMEOUT_S: Final = 60.0
+_RETRY_DELAY_S: Final = 0.3
 _POSITION: Final = re.compile(r"(\d{1,19})(?:\.(\d{1,9}))?")
-_WHOLE: Final = 2**32
+_WHOLE_ENTRY: Final = 2**32
 
 
 class Position(NamedTuple):
     """A position after a change: the log entry, and the operation in it. Written `4711.3`; `4711` means the whole entry."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
-    item: int = _WHOLE
+    item: int = _WHOLE_ENTRY
 
     @classmethod
     def parse(cls, text: str) -> Position:
         """Parse a position such as `4711` or `4711.3`. Raises ClientError."""
-        found = _POSITION.fullmatch(text)
-        if found is None:
+        match = _POSITION.fullmatch(text)
+        if match is None:
             raise ClientError(
                 f"{text!r} is not a position; write it as it was shown, for example 4711 or 4711.3", exit_code=ExitCode.USAGE
             )
-        return cls(int(found[1]), _WHOLE if found[2] is None else int(found[2]))
+        return cls(int(match[1]), _WHOLE_ENTRY if match[2] is None else int(match[2]))
 
     def __str__(self) -> str:
-        return str(self.index) if self.item == _WHOLE else f"{self.index}.{self.item}"
+        return str(self.index) if self.item == _WHOLE_ENTRY else f"{self.index}.{self.item}"
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One operation. Paths are bytes, relative to the volume's root at that time; None: unknown, or the op has none. `errno` 0:
-    the operation succeeded; `unchanged`: it had taken effect before."""
+    """One operation in the changelog.
+
+    Paths are relative to the volume's root at the time of the change. A path is None if it is unknown or the operation has
+    none. `errno` is 0 if the operation succeeded. `unchanged` means that it had already taken effect.
+    """
 
     position: Position
     time_ns: int
@@ -77,27 +80,27 @@ class Change:
     identity: str = ""  # authenticated by the server; `client` is how the mount describes itself
 
     @classmethod
-    def of(cls, told: changelog_pb2.Change) -> Change:
+    def of(cls, message: changelog_pb2.Change) -> Change:
         return cls(
-            position=Position(told.index, told.item),
-            time_ns=told.time_ns,
-            op=told.op,
-            volume=told.volume,
-            path=text_names.read(told, "path") or None,
-            new_path=text_names.read(told, "new_path") or None,
-            ino=told.inode,
-            uid=told.uid if told.HasField("uid") else None,
-            gid=told.gid if told.HasField("gid") else None,
-            session=told.session,
-            client=told.client,
-            identity=told.identity,
-            errno=told.errno,
-            unchanged=told.unchanged,
-            details=json.loads(told.details_json or "{}"),
+            position=Position(message.index, message.item),
+            time_ns=message.time_ns,
+            op=message.op,
+            volume=message.volume,
+            path=text_names.read(message, "path") or None,
+            new_path=text_names.read(message, "new_path") or None,
+            ino=message.inode,
+            uid=message.uid if message.HasField("uid") else None,
+            gid=message.gid if message.HasField("gid") else None,
+            session=message.session,
+            client=message.client,
+            identity=message.identity,
+            errno=message.errno,
+            unchanged=message.unchanged,
+            details=json.loads(message.details_json or "{}"),
         )
 
     def as_json(self) -> dict[str, Any]:
-        """The stable schema of docs/reference/changelog.md. Bytes become text with escapes that os.fsencode undoes."""
+        """Return the change in the stable schema of docs/reference/changelog.md. `os.fsencode` restores a path's bytes."""
         return {
             "position": str(self.position),
             "time_ns": self.time_ns,
@@ -118,7 +121,7 @@ class Change:
 
 
 class Changes:
-    """An endless iterator over changes, and a context manager. `position`: after the last change returned."""
+    """An endless iterator over changes, and a context manager. `position` is just after the last change returned."""
 
     def __init__(
         self,
@@ -129,17 +132,20 @@ class Changes:
         after: Position | None = None,
         done: bool = False,
         once: bool = False,
-        patience_s: float = PATIENCE_S,
+        patience_s: float = RETRY_TIMEOUT_S,
         before_retry: Callable[[], None] = lambda: None,
     ) -> None:
-        """`after` None: start now. `done`: only changes that took effect. `once`: end at the present. `patience_s`: how long
-        all nodes may be silent before ClientError is raised. Closing this also closes the client."""
+        """Iterate from the position `after`, or from now if it is None. Closing the iterator also closes `client`.
+
+        With `done`, yield only changes that took effect. With `once`, stop after catching up. If no node responds for
+        `patience_s` seconds, the iteration raises ClientError.
+        """
         self._client = client
-        self._wanted: Final = changelog_pb2.WatchRequest(volume=volume, raw_path=path, effective_only=done, once=once)
+        self._base_request: Final = changelog_pb2.WatchRequest(volume=volume, raw_path=path, effective_only=done, once=once)
         self._digest = b""
         self._patience_s = patience_s
         self._before_retry = before_retry
-        self._source = self._all()
+        self._source = self._stream()
         self.position = after
 
     def __iter__(self) -> Iterator[Change]:
@@ -158,59 +164,59 @@ class Changes:
         self._source.close()
         self._client.close()
 
-    def _all(self) -> Generator[Change, None, None]:
+    def _stream(self) -> Generator[Change, None, None]:
         last_contact_s, had_contact = time.monotonic(), False
         while True:
             try:
                 request = self._request()
                 if not had_contact and (request.once or request.from_now or request.raw_path):  # these refer to the present
                     self._client.sync_changelog(request.volume)
-                for told in self._client.watch(request):
+                for batch in self._client.watch(request):
                     last_contact_s, had_contact = time.monotonic(), True
-                    yield from self._take(told)
+                    yield from self._new_changes(batch)
             except ClientError as error:
                 # After a first success, a refused connection means that the node is stopping or starting.
-                unconnected = error.exit_code == ExitCode.DENIED and not error.errno
-                passes = error.exit_code == ExitCode.UNAVAILABLE or (had_contact and unconnected)
-                if not passes or time.monotonic() > last_contact_s + self._patience_s:
+                is_connection_refused = error.exit_code == ExitCode.DENIED and not error.errno
+                is_transient = error.exit_code == ExitCode.UNAVAILABLE or (had_contact and is_connection_refused)
+                if not is_transient or time.monotonic() > last_contact_s + self._patience_s:
                     raise
-                time.sleep(_AGAIN_S)
+                time.sleep(_RETRY_DELAY_S)
                 self._before_retry()
             else:
                 return
 
     def _request(self) -> changelog_pb2.WatchRequest:
-        request, at = changelog_pb2.WatchRequest(), self.position
-        request.CopyFrom(self._wanted)
-        if at is None:
+        request, position = changelog_pb2.WatchRequest(), self.position
+        request.CopyFrom(self._base_request)
+        if position is None:
             request.from_now = True
-        elif at.item != _WHOLE:  # the rest of that entry is still to come
-            request.after = max(at.index - 1, 0)
+        elif position.item != _WHOLE_ENTRY:  # the rest of that entry is still to come
+            request.after = max(position.index - 1, 0)
         else:
-            request.after, request.digest = at.index, self._digest
+            request.after, request.digest = position.index, self._digest
         return request
 
-    def _take(self, told: changelog_pb2.Changes) -> Iterator[Change]:
-        for one in told.changes:
-            change = Change.of(one)
+    def _new_changes(self, batch: changelog_pb2.Changes) -> Iterator[Change]:
+        for message in batch.changes:
+            change = Change.of(message)
             if self.position is None or change.position > self.position:
                 self.position, self._digest = change.position, b""
                 yield change
-        if self.position is None or told.index >= self.position.index:
-            self.position, self._digest = Position(told.index), told.digest
+        if self.position is None or batch.index >= self.position.index:
+            self.position, self._digest = Position(batch.index), batch.digest
 
 
 def watch(target: str | os.PathLike[str], *, after: Position | None = None, done: bool = True, admin: str = "") -> Changes:
-    """The changes below `target`: a path on a mount, or keel://host[:port]/volume[/subdir]. Raises ClientError.
+    """Watch the changes below `target`: a path on a mount, or keel://host[:port]/volume[/subdir]. Raises ClientError.
 
-    A directory is followed by its inode, so it may be renamed. Moving something out of it is reported; later changes to that
-    are not.
+    The directory is tracked by its inode, so it may be renamed. Moving a file out of it is reported, but later changes to that
+    file are not.
     """
     url = target_url(os.fspath(target))
     return Changes(calls_for(os.fspath(target), admin), volume=url.volume, path=url.subdir, after=after, done=done)
 
 
 def target_url(target: str) -> VolumeUrl:
-    """The volume and directory that a URL or a path on a mount means. Raises ClientError."""
+    """Resolve a URL or a path on a mount to its volume and directory. Raises ClientError."""
     url, path = volume_path(target)
     return replace(url, subdir=path)

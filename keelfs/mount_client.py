@@ -27,16 +27,16 @@ from keelfs.protos import admin_pb2, changelog_pb2, command_pb2
 from keelfs.protos import meta_pb2 as pb
 
 #: How long a command waits for other commands to end, or for a new leader.
-_PATIENCE_S: Final = 45.0
-_AGAIN_S: Final = 0.2
-_NOT_OFFERED: Final = "it takes no commands, or runs an older release; ask an administrator", ExitCode.DENIED
+_RETRY_TIMEOUT_S: Final = 45.0
+_RETRY_DELAY_S: Final = 0.2
+_NOT_OFFERED: Final = "it does not accept commands, or runs an older release; ask an administrator", ExitCode.DENIED
 _REFUSALS: Final = {
     attributes.NO_CHANNEL: (
         "it was restarted, a mount inside it was moved, or the command was paused for too long; "
         "check what has been done, and repeat the command",
         ExitCode.UNAVAILABLE,
     ),
-    attributes.TOO_MANY: ("too many commands are running; end some, such as `keelfs watch`", ExitCode.UNAVAILABLE),
+    attributes.TOO_MANY: ("too many commands are running; stop some, such as `keelfs watch`", ExitCode.UNAVAILABLE),
     attributes.UNKNOWN_CALLER: (
         "it cannot tell who you are; run the command where the mount can see your process, without an overlay or an ID map "
         "in between. A pod with a sidecar needs shareProcessNamespace",
@@ -49,7 +49,7 @@ _REFUSALS: Final = {
     errno.ENODATA: _NOT_OFFERED,
     errno.EOPNOTSUPP: _NOT_OFFERED,
 }
-_EXIT: Final = {
+_EXIT_CODES: Final = {
     errno.EACCES: ExitCode.DENIED,
     errno.EPERM: ExitCode.DENIED,
     errno.ENOENT: ExitCode.NO_VOLUME,
@@ -59,9 +59,11 @@ _EXIT: Final = {
 
 
 def mount_for(target: str, admin_at: str = "", *, takes_token: bool = False) -> MountTableEntry | None:
-    """The mount that a command asks about its target; below a junction, as if the attached volume were mounted there. None if
-    the command asks the servers itself: for a URL, with --admin, or with credentials of its own (see `has_credentials`).
-    Raises ClientError."""
+    """Return the mount through which a command accesses `target`, or None if it connects to the servers directly.
+
+    A command connects directly for a URL, with --admin, or if it has its own credentials (see `has_credentials`). Below a
+    junction, the result describes the attached volume as if it were mounted there. Raises ClientError.
+    """
     if admin_at or target.startswith(SCHEME):
         return None
     mount = targets.mount_of(path := targets.located(target))
@@ -71,25 +73,28 @@ def mount_for(target: str, admin_at: str = "", *, takes_token: bool = False) -> 
 
 
 def calls_for(target: str, admin_at: str = "") -> FileCalls:
-    """A client for questions about a path or a URL, which the caller must close. Raises ClientError."""
+    """Return a client for queries about a path or a URL. The caller must close it. Raises ClientError."""
     if (mount := mount_for(target, admin_at)) is not None:
         return MountCalls(mount)
     from keelfs.admin_client import client_for  # slow to import
 
-    target = target if target.startswith(SCHEME) else os.path.join(os.curdir, target)  # or a missing file would be a host
+    # Without the prefix "./", the name of a missing file would be parsed as a host name.
+    target = target if target.startswith(SCHEME) else os.path.join(os.curdir, target)
     return client_for(targets.server_admin_addresses(target, admin_at), target=target)
 
 
 def location_for(client: FileCalls, place: InodeLocation, target: str) -> InodeLocation:
-    """The result of `place_of`, in the form that this client needs: through a mount, files have only paths."""
+    """Convert `place` to the form that `client` needs. Through a mount, files can be addressed only by path."""
     if not isinstance(client, MountCalls):
         return place
     return InodeLocation(place.volume, client.path_of(targets.located(target)), 0)
 
 
 class MountChannel:
-    """The command's end of a channel. The mount opens a session for it at `path`, which starts at the volume's root.
-    Blocking, and for one thread. Raises ClientError; its exit code is NO_VOLUME if there is no such directory."""
+    """The command's end of a channel to a mount, which opens a session for it at `path`, relative to the volume's root.
+
+    Blocking, and not thread-safe. Raises ClientError, with the exit code NO_VOLUME if the directory does not exist.
+    """
 
     def __init__(self, mount: MountTableEntry, path: bytes) -> None:
         self._mountpoint = mount.mountpoint
@@ -100,12 +105,12 @@ class MountChannel:
         self._directory = f"/proc/self/fd/{self._fd}"
         try:
             place = os.fsencode(os.path.join(mount.place, ""))
-            opened = self._open(command_pb2.OpenSession(top=mount.top, path=path, place=place))
+            reply = self._open(command_pb2.OpenSession(top=mount.top, path=path, place=place))
         except BaseException:
             self.close()
             raise
-        self.root: Final = opened.root
-        self.terms: Final = Terms.parse(opened.terms_json)
+        self.root: Final = reply.root
+        self.terms: Final = Terms.parse(reply.terms_json)
 
     def close(self) -> None:
         with contextlib.suppress(ClientError):
@@ -113,7 +118,7 @@ class MountChannel:
         os.close(self._fd)
 
     def ask(self, request: pb.Request) -> pb.Response:
-        """Send a request, and wait for its answer. Raises FsError too."""
+        """Send a request, and wait for its response. Raises FsError or ClientError."""
         return self._wait(self.send(request)).response
 
     def send(self, request: pb.Request) -> int:
@@ -121,24 +126,24 @@ class MountChannel:
         return self._put(command_pb2.CommandRequest(request=request))
 
     def poll(self, number: int) -> command_pb2.CommandReply | None:
-        """Wait a moment for a request's reply; None if it has not come. Raises FsError too."""
+        """Wait briefly for a request's reply, and return None if it has not arrived. Raises FsError or ClientError."""
         raw = bytearray()
         with ignoring(attributes.NOT_YET, of=ClientError):
             while len(piece := self._call("get", number, len(raw))) == REPLY_PIECE_BYTES:
                 raw += piece
-            return _checked(command_pb2.CommandReply.FromString(bytes(raw + piece)))
+            return _check_reply(command_pb2.CommandReply.FromString(bytes(raw + piece)))
         return None
 
-    def _open(self, asked: command_pb2.OpenSession) -> command_pb2.CommandReply:
+    def _open(self, request: command_pb2.OpenSession) -> command_pb2.CommandReply:
         for _ in _attempts():
             with ignoring(attributes.TOO_MANY, of=ClientError):
                 self._call("open", 1, self._fd)
                 break
         else:
             self._call("open", 1, self._fd)
-        with contextlib.suppress(OSError):  # then the servers refuse changes with EROFS
+        with contextlib.suppress(OSError):  # if this fails, the servers refuse changes with EROFS
             os.setxattr(self._directory, ChannelCall(self._name, "writable").encode(), b"")
-        return self._wait(self._put(command_pb2.CommandRequest(open=asked)))
+        return self._wait(self._put(command_pb2.CommandRequest(open=request)))
 
     def _put(self, request: command_pb2.CommandRequest) -> int:
         number, raw = next(self._numbers), request.SerializeToString()
@@ -155,21 +160,21 @@ class MountChannel:
         try:
             return os.getxattr(self._directory, ChannelCall(self._name, verb, number, offset, data).encode())
         except OSError as error:
-            why, code = _REFUSALS.get(error.errno or 0, (f"{error.strerror}; check that it still works", ExitCode.FAILURE))
+            reason, code = _REFUSALS.get(error.errno or 0, (f"{error.strerror}; check that it still works", ExitCode.FAILURE))
             raise ClientError(
-                f"cannot ask the mount on {self._mountpoint}: {why}", exit_code=code, errno=error.errno or 0
+                f"cannot ask the mount on {self._mountpoint}: {reason}", exit_code=code, errno=error.errno or 0
             ) from error
 
 
 def _attempts() -> Iterator[None]:
-    """Yield at intervals, until the time is up. The caller then makes a last attempt, and lets its error through."""
-    until_s = time.monotonic() + _PATIENCE_S
+    """Yield once per retry, until the timeout. The caller then makes a last attempt, and lets its error propagate."""
+    until_s = time.monotonic() + _RETRY_TIMEOUT_S
     while time.monotonic() < until_s:
         yield
-        time.sleep(_AGAIN_S)
+        time.sleep(_RETRY_DELAY_S)
 
 
-def _checked(reply: command_pb2.CommandReply) -> command_pb2.CommandReply:
+def _check_reply(reply: command_pb2.CommandReply) -> command_pb2.CommandReply:
     response = reply.response
     if reply.exit_code:
         raise ClientError(response.detail, exit_code=reply.exit_code)
@@ -179,11 +184,11 @@ def _checked(reply: command_pb2.CommandReply) -> command_pb2.CommandReply:
 
 
 class MountCalls(FileCalls):
-    """Asks through a mount about its volume, and about the attached volumes that `junctions` or `path_of` has found."""
+    """Makes calls through a mount, for its volume and for the attached volumes that `junctions` or `path_of` has found."""
 
     def __init__(self, mount: MountTableEntry) -> None:
         self._volumes = {VolumeUrl.parse(mount.source).volume: mount}
-        self._idle: tuple[str, MountChannel] | None = None  # the volume and the channel of the last call that has ended
+        self._idle: tuple[str, MountChannel] | None = None  # the volume and channel of the last finished call, for reuse
 
     def close(self) -> None:
         if self._idle is not None:
@@ -191,22 +196,23 @@ class MountCalls(FileCalls):
         self._idle = None
 
     def path_of(self, path: Path) -> bytes:
-        """Translate a located path into one from its volume's root, and remember how to reach that volume."""
+        """Convert a resolved local path to a path from its volume's root, and remember how to reach that volume."""
         mount = targets.entered(targets.require_mount(path, "name one"), path).narrowed(path)
         self._volumes[VolumeUrl.parse(mount.source).volume] = mount
         return mount.in_volume(path)
 
     def uid_in(self, volume: str) -> int:
-        """The user as whom the mount acts. With squashing or in a user namespace, it differs from this process's."""
-        self._keep(volume, channel := self._take_channel(volume))
+        """Return the uid that the mount uses for this process. Squashing or a user namespace can change it."""
+        channel = self._take_channel(volume)
+        self._release_channel(volume, channel)
         return channel.terms.users[0]
 
     def junctions(self, volume: str, path: bytes = b"") -> list[admin_pb2.Junction]:
-        found, mount = super().junctions(volume, path), self._volumes[volume]
-        for one in found:
-            below = os.fsdecode(one.path.strip(b"/").removeprefix(mount.top).strip(b"/"))
-            self._volumes.setdefault(one.target, mount.attached(one.target, mount.mountpoint / below))
-        return found
+        junctions, mount = super().junctions(volume, path), self._volumes[volume]
+        for junction in junctions:
+            relative_path = os.fsdecode(junction.path.strip(b"/").removeprefix(mount.top).strip(b"/"))
+            self._volumes.setdefault(junction.target, mount.attached(junction.target, mount.mountpoint / relative_path))
+        return junctions
 
     def changelog_stat(self, volume: str = "") -> changelog_pb2.StatReply:
         return self._call("Changelog.Stat", changelog_pb2.StatRequest(volume=volume))  # type: ignore[no-any-return]
@@ -227,18 +233,21 @@ class MountCalls(FileCalls):
                     yield REPLIES[method].FromString(response.data)
                     response = channel.ask(pb.Request(admin_call=pb.AdminCall()))
             except FsError as error:
-                why = error.detail or os.strerror(error.errno)
-                raise ClientError(why, exit_code=_EXIT.get(error.errno, ExitCode.FAILURE), errno=error.errno) from error
+                message = error.detail or os.strerror(error.errno)
+                raise ClientError(
+                    message, exit_code=_EXIT_CODES.get(error.errno, ExitCode.FAILURE), errno=error.errno
+                ) from error
             unfinished.pop_all()
-        self._keep(request.volume, channel)
+        self._release_channel(request.volume, channel)
 
-    def _keep(self, volume: str, channel: MountChannel) -> None:
+    def _release_channel(self, volume: str, channel: MountChannel) -> None:
         self.close()  # only one channel stays open
         self._idle = volume, channel
 
     def _take_channel(self, volume: str) -> MountChannel:
         if self._idle is None or self._idle[0] != volume:
-            return MountChannel(mount := self._volumes[volume], mount.top)
+            mount = self._volumes[volume]
+            return MountChannel(mount, mount.top)
         channel, self._idle = self._idle[1], None
         return channel
 

@@ -28,56 +28,59 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
 CONNECTIONS_MAX: Final = 512
-_LIFE_S: Final = 30.0
-_STOP_S: Final = 2
+_CONNECTION_LIFETIME_S: Final = 30.0
+_SHUTDOWN_TIMEOUT_S: Final = 2
 
 _log = get_logger(__name__)
 
 
 class _Connection(H11Protocol):
-    """Ends after a while, because uvicorn would wait for a request forever. A request that is under way is answered first."""
+    """An HTTP connection with a limited lifetime, because uvicorn would wait for a request forever.
+
+    A request in progress is answered before the connection closes.
+    """
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        self._end = self.loop.call_later(_LIFE_S, self._expire)
+        self._expiry_timer = self.loop.call_later(_CONNECTION_LIFETIME_S, self._expire)
         if isinstance(name := transport.get_extra_info("peername"), bytes):  # see metaserver/port/admin_port.py
             self.client = (name.partition(b" ")[2].decode("ascii"), 0)
 
     def _expire(self) -> None:
         self.shutdown()
-        self._end = self.loop.call_later(_LIFE_S, self._drop_if_unread)
+        self._expiry_timer = self.loop.call_later(_CONNECTION_LIFETIME_S, self._drop_if_unread)
 
     def _drop_if_unread(self) -> None:
         """Abort the connection if it is closing or has unsent data, which the client may never read."""
-        self._end = self.loop.call_later(_LIFE_S, self._drop_if_unread)
+        self._expiry_timer = self.loop.call_later(_CONNECTION_LIFETIME_S, self._drop_if_unread)
         if self.transport.is_closing() or self.transport.get_write_buffer_size():
             self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._end.cancel()
+        self._expiry_timer.cancel()
         super().connection_lost(exc)
 
 
-def on_port(host: str, port: int) -> socket.socket:
-    """A socket that listens on this address. Raises ClientError."""
+def listen_on(host: str, port: int) -> socket.socket:
+    """Return a socket that listens on this address. Raises ClientError."""
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
-        why = f"cannot listen on {host}:{port}: {os.strerror(error.errno or 0)}; choose another address with --listen"
-        raise ClientError(why) from error
+        message = f"cannot listen on {host}:{port}: {os.strerror(error.errno or 0)}; choose another address with --listen"
+        raise ClientError(message) from error
 
 
-def behind_server(path: Path) -> socket.socket:
-    """The socket for the server that has started this process. The process ends when that server does."""
+def listen_behind_server(path: Path) -> socket.socket:
+    """Listen on a Unix socket for connections from the parent server, and make this process exit when the parent does."""
     os.chdir(path.parent)  # the path of a Unix socket has to be short
     path.unlink(missing_ok=True)
     parent = pidfd_open(os.getppid())
 
-    def follow() -> None:
+    def exit_with_parent() -> None:
         select.select([parent], [], [])
         os.kill(os.getpid(), signal.SIGTERM)
 
-    threading.Thread(target=follow, daemon=True).start()
+    threading.Thread(target=exit_with_parent, daemon=True).start()
     os.nice(5)
     return socket.create_server(path.name, family=socket.AF_UNIX)
 
@@ -85,7 +88,10 @@ def behind_server(path: Path) -> socket.socket:
 def http_config(
     app: ASGIApp, connection: type[asyncio.Protocol], cert: Path | None, key: Path | None, *, stop_s: int
 ) -> uvicorn.Config:
-    """Configure uvicorn, for HTTPS if given a certificate. `stop_s`: the wait for requests at a stop. Raises ClientError."""
+    """Configure uvicorn, for HTTPS if given a certificate. Raises ClientError.
+
+    At shutdown, running requests get `stop_s` seconds to finish.
+    """
     config = uvicorn.Config(
         app,
         http=connection,
@@ -103,40 +109,41 @@ def http_config(
     try:
         config.load()
     except OSError as error:
-        why = f"{cert} (--https-cert) and {key} (--https-key) cannot be used: {error}"
-        raise ClientError(why, exit_code=ExitCode.USAGE) from error
+        message = f"{cert} (--https-cert) and {key} (--https-key) cannot be used: {error}"
+        raise ClientError(message, exit_code=ExitCode.USAGE) from error
     if config.ssl is not None and cert is not None:
         _follow_renewals(config.ssl, cert.absolute(), (key or cert).absolute())
     return config
 
 
 def _follow_renewals(context: ssl.SSLContext, cert: Path, key: Path) -> None:
-    """Give each new connection the last valid certificate that these files have held."""
-    seen = fingerprint(cert), fingerprint(key)
+    """Reload the certificate for new connections when its files change. If they are invalid, keep the previous one."""
+    last_fingerprints = fingerprint(cert), fingerprint(key)
 
-    def choose(connection: ssl.SSLObject | ssl.SSLSocket, *_: object) -> None:
-        nonlocal seen, context
-        if (now := (fingerprint(cert), fingerprint(key))) != seen:
-            seen, renewed = now, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    def select_context(connection: ssl.SSLObject | ssl.SSLSocket, *_: object) -> None:
+        nonlocal last_fingerprints, context
+        if (fingerprints := (fingerprint(cert), fingerprint(key))) != last_fingerprints:
+            last_fingerprints = fingerprints
+            renewed = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             try:
-                renewed.load_cert_chain(cert, key, password="")  # without one, OpenSSL would ask at the terminal
+                renewed.load_cert_chain(cert, key, password="")  # without a password, OpenSSL would prompt for one
                 context = renewed
             except OSError as error:
                 _log.warning("the new HTTPS certificate cannot be used; keeping the old one", path=str(cert), why=str(error))
         connection.context = context
 
-    context.sni_callback = choose  # also called if the client names no host
+    context.sni_callback = select_context  # also called if the client names no host
 
 
 def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Config:
     """Configure uvicorn for an app, for HTTPS if given a certificate. Raises ClientError."""
-    config = http_config(app, _Connection, cert, key, stop_s=_STOP_S)
+    config = http_config(app, _Connection, cert, key, stop_s=_SHUTDOWN_TIMEOUT_S)
     config.limit_concurrency = CONNECTIONS_MAX
     return config
 
 
 async def serve(config: uvicorn.Config, listening: socket.socket, ready: Callable[[], None] = lambda: None) -> None:
-    """Serve until SIGTERM or Ctrl-C. `ready` is called as soon as these signals stop the server gracefully."""
+    """Serve until SIGTERM or Ctrl-C. `ready` is called once the handlers for a graceful shutdown are installed."""
     server = uvicorn.Server(config)
     for number in (signal.SIGTERM, signal.SIGINT):  # uvicorn raises the signal again when it has stopped
         signal.signal(number, lambda *_: setattr(server, "should_exit", True))

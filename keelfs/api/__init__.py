@@ -2,5 +2,6 @@
 
     Volume -> AsyncVolume -> runner (a thread with an event loop) -> Paths -> Client (keelfs/client/assembly.py)
 
-A change is `shielded` from cancellation: only its answer updates the caches, and an open's answer brings a handle to close.
+Changes are `shielded` from cancellation, because their replies must be processed: a reply updates the caches, and the reply to
+an open carries a handle that must be closed.
 """

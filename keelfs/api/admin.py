@@ -1,6 +1,7 @@
-"""What needs the admin port: setting quotas, and watching changes. gRPC is loaded at their first use, in a thread.
+"""The calls that need the admin port: setting quotas and watching changes. They import gRPC on first use, in a thread.
 
-gRPC does not survive a fork. So a child cannot use these calls if its parent has, and never frees the parent's channels.
+gRPC does not survive a fork. So a child process cannot use these calls if its parent has used them, and it never frees the
+parent's channels.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _grpc_process = 0  # the process that has used gRPC
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """What is below a directory, and the directory's own limits. A limit of 0 is none."""
+    """The usage of a directory tree, and the directory's own limits. A limit of 0 means unlimited."""
 
     bytes_used: int
     files: int
@@ -45,8 +46,11 @@ class Quota:
 @dataclass(frozen=True, slots=True)
 class Change:
     """One change that took effect (docs/reference/changelog.md).
-    Paths are those of the volume object at that time; None: unknown,
-    outside, or the operation has none. `new_path`: the target of a rename. `position`: for `watch(after=)`."""
+
+    Paths are relative to the volume object's root, as of the time of the change. A path is None if it is unknown, lies outside
+    that root, or does not apply to the operation. `new_path` is the target of a rename. Pass `position` to `watch(after=)` to
+    resume after this change.
+    """
 
     op: str
     path: str | None
@@ -58,13 +62,13 @@ class Change:
 
 
 def _addresses(config: Config) -> tuple[str, ...]:
-    """The admin addresses, starting with those of the nodes that the volume's session knows now."""
+    """Return the admin addresses, starting with the nodes that the volume's session currently knows."""
     from keelfs.config.target import admin_address
 
     if config.admin:
         return tuple(config.admin.split(","))
-    noted = config.access.note.read().for_commands if config.access.note else ()
-    return tuple(dict.fromkeys(map(admin_address, (*map(parse_address, noted), *config.url.addresses))))
+    current_nodes = config.access.note.read().for_commands if config.access.note else ()
+    return tuple(dict.fromkeys(map(admin_address, (*map(parse_address, current_nodes), *config.url.addresses))))
 
 
 def _connect(config: Config) -> AdminClient:
@@ -79,7 +83,7 @@ def _connect(config: Config) -> AdminClient:
 
 
 def set_quota(config: Config, ino: int, limits: dict[str, int]) -> None:
-    """Set a directory's quota, or without any limit remove it. Blocks. Raises ClientError or FsError."""
+    """Set a directory's quota, or remove it if `limits` is empty. Blocks. Raises ClientError or FsError."""
     with contextlib.closing(_connect(config)) as client:
         from keelfs.protos import admin_pb2
 
@@ -88,22 +92,26 @@ def set_quota(config: Config, ino: int, limits: dict[str, int]) -> None:
 
 
 class Watch:
-    """The changes below a directory from all clients, in order. An endless iterator and a context manager, both blocking and
-    async. It continues at another node when one stops, without gap or duplicate. Any thread may close it."""
+    """An endless iterator over the changes that all clients make below a directory, in order.
+
+    It works with `for` and `with`, and with their async forms. If its node stops, it continues at another node without gaps or
+    duplicates. Any thread may close it.
+    """
 
     _source: changes.Changes
 
     def __init__(self, shown: AnyPath, top: bytes, junction: bytes) -> None:
-        self._shown, self._top, self._junction = shown, top, junction
+        self._error_path, self._top, self._junction = shown, top, junction
         self._client: AdminClient | None = None
-        self._next: asyncio.Future[changes.Change | None] | None = None  # it outlasts a cancelled call
+        # Kept if a call is cancelled, so that no change is lost.
+        self._next: asyncio.Future[changes.Change | None] | None = None
         self._is_closed = False
         self._runner = runner()
         self._runner.owned.add(self)
 
     @classmethod
     async def start(cls, config: Config, shown: AnyPath, path: bytes, after: str | None, junction: bytes = b"") -> Self:
-        """Watch `path` below the volume's root. `junction`: where the volume is attached. Raises ClientError or FsError."""
+        """Watch `path`, relative to the root of the volume that is attached at `junction`. Raises ClientError or FsError."""
         watch = cls(shown, config.url.subdir, junction)
         try:
             await runner().run_delaying_forks(in_daemon_thread(lambda: watch._open(config, path, after)))
@@ -120,13 +128,13 @@ class Watch:
             client.addresses = _addresses(config)
 
         try:
-            now = Changes(client, volume=config.url.volume, path=path, once=True, patience_s=0.0)
-            for _ in now:  # it checks the grant, and finds the position of this moment
+            probe = Changes(client, volume=config.url.volume, path=path, once=True, patience_s=0.0)
+            for _ in probe:  # this checks the grant, and finds the current position
                 pass
         finally:
             if self._is_closed:
                 client.close()
-        position = now.position if after is None else Position.parse(after)
+        position = probe.position if after is None else Position.parse(after)
         self._source = Changes(
             client, volume=config.url.volume, path=path, after=position, done=True, before_retry=follow_nodes
         )
@@ -149,22 +157,23 @@ class Watch:
 
     @on_loop
     async def _take(self) -> Change | None:
-        with OsErrors(self._shown):
+        with OsErrors(self._error_path):
             if not self._runner.is_current:
                 raise FsError(errno.EBADF, "only the process that has started a watch can use it")
             while not self._is_closed:
-                waiting = self._next = self._next or in_daemon_thread(lambda: next(self._source, None))
-                await asyncio.wait([waiting])
-                if self._next is waiting:  # otherwise it is closed, or another caller has taken the change
+                future = self._next = self._next or in_daemon_thread(lambda: next(self._source, None))
+                await asyncio.wait([future])
+                if self._next is future:  # otherwise it is closed, or another caller has taken the change
                     self._next = None
-                    return None if (told := waiting.result()) is None else self._change(told)
+                    change = future.result()
+                    return None if change is None else self._convert(change)
         return None
 
-    def _change(self, told: changes.Change) -> Change:
-        path, new_path = self._inside(told.path), self._inside(told.new_path)
-        return Change(told.op, path, new_path, told.time_ns, told.identity, str(told.position), told.details)
+    def _convert(self, change: changes.Change) -> Change:
+        path, new_path = self._relative_path(change.path), self._relative_path(change.new_path)
+        return Change(change.op, path, new_path, change.time_ns, change.identity, str(change.position), change.details)
 
-    def _inside(self, path: bytes | None) -> str | None:
+    def _relative_path(self, path: bytes | None) -> str | None:
         return None if path is None else path_below(self._top, self._junction + b"/" + path)
 
     def close(self) -> None:
@@ -177,9 +186,9 @@ class Watch:
     async def _close(self) -> None:
         self._is_closed = True
         self._runner.owned.discard(self)
-        waiting, self._next = self._next, None
-        if waiting is not None:
-            waiting.cancel()
+        future, self._next = self._next, None
+        if future is not None:
+            future.cancel()
         if self._client is not None:
             self._client.close()
 
@@ -197,6 +206,6 @@ class Watch:
 
 
 def path_below(top: bytes, path: bytes) -> str | None:
-    """A path below the volume's root as a path of the volume object whose directory is `top`. None: it is outside."""
-    above, names = [name for name in top.split(b"/") if name], [name for name in path.split(b"/") if name]
-    return "/" + os.fsdecode(b"/".join(names[len(above) :])) if names[: len(above)] == above else None
+    """Convert a path from the volume's root to a path from the directory `top`. Return None if it is outside `top`."""
+    top_names, names = [name for name in top.split(b"/") if name], [name for name in path.split(b"/") if name]
+    return "/" + os.fsdecode(b"/".join(names[len(top_names) :])) if names[: len(top_names)] == top_names else None

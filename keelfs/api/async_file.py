@@ -1,4 +1,4 @@
-"""An open file, for `async` code and below the blocking file objects (files.py)."""
+"""An open file for `async` code. The blocking file objects in files.py wrap it."""
 
 from __future__ import annotations
 
@@ -39,9 +39,10 @@ Range = tuple[int | None, int | None]
 
 #: A long write is done in parts of this size, so that it needs little memory and lets other calls run.
 PART_BYTES: Final = 4 << 20
-#: Of a long read. The client fetches the blocks of one part in parallel. Many small parts would make it read beyond the end.
+#: The largest part of a long read. The client fetches the blocks of one part in parallel. Many small parts would trigger
+#: read-ahead beyond the requested range.
 _READ_PART_BYTES_MAX: Final = 32 << 20
-RANGES: Final = 32  # at a time
+CONCURRENT_RANGES: Final = 32
 _LIBC: Final = ctypes.CDLL(None)
 _FLAGS: Final = {
     "r": os.O_RDONLY,
@@ -52,7 +53,7 @@ _FLAGS: Final = {
 
 
 def flags_of(mode: str) -> int:
-    """The flags of open(2) for a mode of the built-in `open`. Raises ValueError."""
+    """Convert a mode of the built-in `open` to the flags of open(2). Raises ValueError."""
     letters = set(mode)
     kinds = letters & _FLAGS.keys()
     if len(kinds) != 1 or len(letters) != len(mode) or letters - kinds - set("+bt") or letters >= set("bt"):
@@ -62,16 +63,22 @@ def flags_of(mode: str) -> int:
 
 
 def parts_of_read(buffer_bytes: int) -> tuple[int, int]:
-    """The size of a long read's parts, and how many are under way. Read-ahead leaves them a quarter of the buffer."""
+    """Return the part size of a long read in bytes, and the number of concurrent parts.
+
+    The parts share the quarter of the buffer that read-ahead leaves free.
+    """
     size = min(max(buffer_bytes // 8 // PART_BYTES, 1) * PART_BYTES, _READ_PART_BYTES_MAX)
     return size, max(buffer_bytes // 4 // size, 1)
 
 
 class AsyncFile:
-    """A binary file without a buffer. Methods that name an offset may run concurrently; the others share `tell()`. Writes store
-    all of their data or raise. Close the file to make the data durable and visible to others."""
+    """An unbuffered binary file.
 
-    closed = True  # for `__del__`
+    Methods that take an offset may run concurrently. The others share the file position. A write accepts all of its data or
+    raises OSError. Close the file to make the data durable and visible to other clients.
+    """
+
+    closed = True  # for `__del__`, in case `__init__` fails
     _order_lock: asyncio.Lock | None = None
 
     def __init__(self, connection: SharedClient, client: Client, name: AnyPath, ino: int, fh: int, flags: int) -> None:
@@ -79,7 +86,9 @@ class AsyncFile:
         self.ino = ino
         self.flags = flags
         self.position = 0
-        self._connection, self._client, self._handle = connection, client, FileHandle(client.files, ino, fh)
+        self._connection = connection
+        self._client = client
+        self._handle = FileHandle(client.files, ino, fh)
         self._runner = runner()
         self._volume = client.files.client_at(ino).meta.url.volume
         self._kills_privileges = client.caller().uid != 0
@@ -107,7 +116,7 @@ class AsyncFile:
         return self.position
 
     async def read(self, size: int = -1) -> bytes:
-        """Read `size` bytes, fewer only at the end. -1: all that are left."""
+        """Read `size` bytes, or to the end of the file if `size` is -1. Only the end of the file causes a short read."""
         data = await self.pread(size, self.position)
         self.position += len(data)
         return data
@@ -126,52 +135,57 @@ class AsyncFile:
 
     @on_loop
     async def _pieces(self, size: int, offset: int) -> Sequence[buffers.Buffer]:
-        """Read with one request. The result refers to the client's memory, which never changes, so any thread can copy it."""
+        """Read with one request. The buffers are immutable memory of the client, so any thread can copy them."""
         with OsErrors(self.name):
             return await (await self._ready(reads=True, offset=offset)).read_once(offset, size)
 
     @on_loop
     async def pread(self, size: int, offset: int) -> bytes:
-        """Read at an offset, as os.pread does. `size` -1: to the end. A long read fetches its blocks in parallel."""
+        """Read at an offset, as os.pread does. A `size` of -1 reads to the end. A long read fetches its blocks in parallel."""
         with OsErrors(self.name):
             handle = await self._ready(reads=True, offset=offset)
             if not 0 <= size < THREAD_BYTES:
-                left = max(size_of(await handle.getattr()) - offset, 0)
-                size = left if size < 0 else min(size, left)
+                remaining = max(size_of(await handle.getattr()) - offset, 0)
+                size = remaining if size < 0 else min(size, remaining)
             if size < THREAD_BYTES:
                 return buffers.as_bytes(await handle.read_once(offset, size))
-        whole = buffers.allocate_bytes(size)
-        with whole.getbuffer() as view:
+        output = buffers.allocate_bytes(size)
+        with output.getbuffer() as view:
             if size > PART_BYTES:
                 _ask_for_huge_pages(view)
             count = await self.preadinto(view, offset)
-        whole.truncate(count)
-        return whole.getvalue()
+        output.truncate(count)
+        return output.getvalue()
 
     async def preadinto(self, buffer: Buffer, offset: int) -> int:
-        """Like `pread`, into a writable buffer. Returns the number of bytes."""
+        """Read at an offset into a writable buffer, and return the number of bytes read."""
         with Lent(buffer) as target:
             return await self._read_into(target, offset)
 
     @on_loop
     async def _read_into(self, target: Lent, offset: int) -> int:
-        count, (part_bytes, width) = target.size, parts_of_read(self._client.config.buffer_bytes)
-        last = max(count - PART_BYTES, 0) // part_bytes * part_bytes  # it takes a short rest too, which would not be cached
+        count = target.size
+        part_bytes, concurrency = parts_of_read(self._client.config.buffer_bytes)
+        # The last part includes any short remainder, which would not be cached as a read of its own.
+        last_start = max(count - PART_BYTES, 0) // part_bytes * part_bytes
 
-        async def fill_part(at: int) -> None:
+        async def fill_part(start: int) -> None:
             nonlocal count
-            end = count if at == last else min(at + part_bytes, count)
-            if at < end and (reached := await target.fill(at, await self._pieces(end - at, offset + at))) < end:
-                count = min(count, reached)
+            end = count if start == last_start else min(start + part_bytes, count)
+            if start < end:
+                pieces = await self._pieces(end - start, offset + start)
+                reached = await target.fill(start, pieces)
+                if reached < end:  # the file ends here
+                    count = min(count, reached)
 
         with OsErrors(self.name):
             await self._ready(reads=True, offset=offset)
-        await for_each(range(0, last + 1, part_bytes), fill_part, width)
+        await for_each(range(0, last_start + 1, part_bytes), fill_part, concurrency)
         return count
 
     @on_loop
     async def read_range(self, start: int | None, stop: int | None) -> bytes:
-        """The bytes that the slice [start:stop] selects."""
+        """Return the bytes that the slice [start:stop] selects. Negative values count from the end of the file."""
         start = start or 0
         if start < 0 or (stop is not None and stop < 0):
             start, stop, _ = slice(start, stop).indices((await self.stat()).st_size)
@@ -183,26 +197,27 @@ class AsyncFile:
 
     @on_loop
     async def _read_ranges(self, ranges: list[Range]) -> list[bytes]:
-        found = [b""] * len(ranges)
+        contents = [b""] * len(ranges)
 
-        async def read(at: int) -> None:
-            found[at] = await self.read_range(*ranges[at])
+        async def read(index: int) -> None:
+            contents[index] = await self.read_range(*ranges[index])
 
-        await for_each(range(len(ranges)), read, RANGES)
-        return found
+        await for_each(range(len(ranges)), read, CONCURRENT_RANGES)
+        return contents
 
     @on_loop
     async def _write_at(self, data: Lent, offset: int) -> int:
         """Write, and return the offset after the data."""
         with OsErrors(self.name):
-            done = 0
+            written = 0
             while True:
                 handle = await self._ready(writes=True, offset=offset)
-                with data.used() as view, view[done : done + PART_BYTES] as part:  # or an error's traceback would keep it
+                # Release the view explicitly, or an exception's traceback would keep it alive.
+                with data.used() as view, view[written : written + PART_BYTES] as part:
                     writing = handle.write_once(offset, part, kill_privileges=self._kills_privileges)
                 count = await writing
-                offset, done = offset + count, done + count
-                if done == data.size:
+                offset, written = offset + count, written + count
+                if written == data.size:
                     return (
                         handle.files.client_at(self.ino).files.cache.files[self.ino].data.size
                         if self.flags & os.O_APPEND
@@ -212,31 +227,34 @@ class AsyncFile:
 
     @on_loop
     async def copy_from(self, source: AsyncFile) -> None:
-        """Copy all of `source` to the start of this file. Files of one volume object share the data, as by copy_file_range."""
-        size, at = (await source.stat()).st_size, 0
+        """Copy all of `source` to the start of this file.
+
+        If both files belong to one volume object, they share the stored data where possible, as with copy_file_range(2).
+        """
+        size, offset = (await source.stat()).st_size, 0
         with OsErrors(source.name, self.name):
-            handle, other = await self._ready(writes=True), await source._ready(reads=True)
+            handle, source_handle = await self._ready(writes=True), await source._ready(reads=True)
             with ignoring(errno.EOPNOTSUPP, errno.EXDEV):
-                if handle.files is other.files:
-                    at = await handle.share(0, other, 0, size, self._client.caller())
-        while at < size and (data := await source.pread(PART_BYTES, at)):
-            at = await self._write_at(Lent(data), at)
+                if handle.files is source_handle.files:
+                    offset = await handle.share(0, source_handle, 0, size, self._client.caller())
+        while offset < size and (data := await source.pread(PART_BYTES, offset)):
+            offset = await self._write_at(Lent(data), offset)
 
     @on_loop
     async def stat(self) -> os.stat_result:
-        """The file's attributes, as from os.fstat."""
+        """Return the file's attributes, as os.fstat does."""
         with OsErrors(self.name):
             return stat_of(await (await self._ready()).getattr())
 
     @on_loop
     async def truncate(self, size: int | None = None) -> int:
-        """Cut or extend the file to `size`, by default to the position. Returns the size."""
+        """Resize the file to `size` bytes, by default to the current position. Return the new size."""
         size = self.position if size is None else size
         valid = FATTR_SIZE | (FATTR_KILL_SUIDGID if self._kills_privileges else 0)
         with OsErrors(self.name):
             handle = await self._ready(writes=True, offset=require_size(size))
-            allowed = self._client.caller()._replace(enforce=False)  # an open file keeps its rights
-            await shielded(handle.setattr(NO_CHANGES._replace(valid=valid, size=size), allowed))
+            caller = self._client.caller()._replace(enforce=False)  # permissions were checked at open
+            await shielded(handle.setattr(NO_CHANGES._replace(valid=valid, size=size), caller))
         return size
 
     @on_loop
@@ -262,8 +280,10 @@ class AsyncFile:
 
     @on_loop
     async def publish(self, path: AnyPath, *, replace: bool = True) -> None:
-        """Store a file from `open_unnamed`, and give it a name. Readers see the old file or all of the new one. Without
-        `replace`, an existing name is FileExistsError."""
+        """Make a file from `open_unnamed` durable, and atomically link it at `path`.
+
+        Readers see either the old file or the complete new one. Raises FileExistsError if `path` exists and `replace` is False.
+        """
         await self.fsync()
         with OsErrors(path):
             await self._ready(writes=True)
@@ -271,7 +291,7 @@ class AsyncFile:
 
     @on_loop
     async def close(self) -> None:
-        """Store the written data. The file is closed even if that fails."""
+        """Make the written data durable, and close the file. The file is closed even if this raises OSError."""
         if self.closed:
             return
         self.closed = True
@@ -280,7 +300,7 @@ class AsyncFile:
                 await self._handle.flush()
 
     def put_later(self, data: bytes, offset: int) -> None:
-        """Write without waiting, in any thread. `close_later` comes after it."""
+        """Schedule a write from any thread, without waiting. A later `close_later` runs after it."""
         runner().start(partial(self._in_order, partial(self._write_at, Lent(data), offset)))
 
     async def _in_order(self, work: Callable[[], Awaitable[object]]) -> None:
@@ -289,7 +309,7 @@ class AsyncFile:
             await work()
 
     def close_later(self) -> None:
-        """Close without waiting, in any thread."""
+        """Schedule the close from any thread, without waiting."""
         if self._runner.is_current:
             self._runner.start(partial(self._in_order, self.close))
         else:
@@ -301,10 +321,12 @@ class AsyncFile:
         return self._client is self._connection.current
 
     async def _ready(self, *, reads: bool = False, writes: bool = False, offset: int = 0) -> FileHandle:
-        """Check a call, and return the handle for it. After a fork, open the file in the child's session."""
+        """Validate a call's access mode and offset, and return the handle. After a fork, reopen the file in the child's
+        session.
+        """
         if (reads and not self.readable()) or (writes and not self.writable()):
             raise io.UnsupportedOperation(f"File not open for {'reading' if reads else 'writing'}")
-        if operator.index(offset) < 0:  # a float would damage the unstored data
+        if operator.index(offset) < 0:  # `index` rejects floats, which would corrupt the dirty data
             raise FsError(errno.EINVAL)
         if not self.closed and not self.is_attached:
             if self.writable() and not self._connection.is_closed:
@@ -312,7 +334,7 @@ class AsyncFile:
             client = await self._connection.client()
             client.files.recall(self.ino, self._volume)
             handle = FileHandle(client.files, self.ino, await client.files.io.open_own(self.ino, os.O_DIRECT))
-            if self.closed or self._client is client:  # another call was faster
+            if self.closed or self._client is client:  # a concurrent call has closed or reopened the file
                 handle.close()
             else:
                 self._client, self._handle, self._runner = client, handle, runner()
@@ -333,7 +355,7 @@ class AsyncFile:
 
 
 def _ask_for_huge_pages(fresh: memoryview) -> None:
-    """Ask for huge pages, or the page faults of fresh memory cost more than reading, verifying and copying the data."""
+    """Request huge pages for a new buffer. Otherwise its page faults cost more than reading, verifying and copying the data."""
     start = ctypes.addressof(ctypes.c_char.from_buffer(fresh))
     skipped = -start % mmap.PAGESIZE
     _LIBC.madvise(ctypes.c_void_p(start + skipped), ctypes.c_size_t(len(fresh) - skipped), mmap.MADV_HUGEPAGE)

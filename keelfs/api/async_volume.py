@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack, ov
 
 from keelfs.api import admin, names, xattrs
 from keelfs.api.admin import Quota, Watch
-from keelfs.api.async_file import RANGES, AsyncFile, flags_of, require_size
+from keelfs.api.async_file import CONCURRENT_RANGES, AsyncFile, flags_of, require_size
 from keelfs.api.client import SharedClient, top_of_grant
 from keelfs.api.entries import NO_CHANGES, DirEntry, listing, listing_with_attributes, new_times, stat_of
 from keelfs.api.errors import OsErrors
@@ -51,7 +51,7 @@ T = TypeVar("T")
 FileRange = tuple["AnyPath", int | None, int | None]
 Level = tuple[str, list[str], list[str]]
 
-_FILES: Final = 64  # that `read_ranges` has open at a time
+_OPEN_FILES_MAX: Final = 64  # in one call of `read_ranges`
 _UNNAMED: Final = os.O_TMPFILE | os.O_RDWR
 _NO_ID: Final = 2**32 - 1
 _USAGE: Final = ("keel.rsize", "keel.rfiles", "keel.rdirs")
@@ -65,20 +65,26 @@ class AsyncVolume:
     """
 
     def __init__(self, url: str, **options: Unpack[Options]) -> None:
-        """`url`: keel://host[:port][,host...]/volume[/directory]. Raises ValueError for a wrong URL, option or setting."""
+        """Create a volume object for keel://host[:port][,host...]/volume[/directory], without connecting.
+
+        Raises ValueError for an invalid URL, option value or setting, and TypeError for an unknown option.
+        """
         self._options = options
         self._connection = SharedClient(config_of(url, options))
 
     @classmethod
     async def containing(cls, url: str, **options: Unpack[Options]) -> Self:
-        """The volume at the top of the grant that covers `url`, which may name a file or nothing yet. See `path_of`."""
+        """Return a volume object rooted at the directory of the grant that covers `url`.
+
+        `url` may name a file, and need not exist. `path_of(url)` gives its path in the returned volume.
+        """
         volume = cls(url, **options)
         await volume._move_to_top_of_grant()
         return volume
 
     @on_loop
     async def _move_to_top_of_grant(self) -> None:
-        """The part of `containing` that asks the servers."""
+        """Ask the servers for the directory of the grant, and make it this object's root."""
         config = self._connection.config
         with OsErrors(self.url):
             self._connection = SharedClient(replace(config, url=await runner().run_delaying_forks(top_of_grant(config))))
@@ -89,15 +95,15 @@ class AsyncVolume:
         return str(self._connection.config.url)
 
     def path_of(self, url: str) -> str | None:
-        """The path that a URL has here. None if it is outside."""
+        """Convert a URL to a path in this volume object. Return None if the URL is outside its directory."""
         with OsErrors(url):
-            own, other = self._connection.config.url, VolumeUrl.parse(url)
-        is_same = other.volume == own.volume and set(other.addresses) == set(own.addresses)
-        return admin.path_below(own.subdir, other.subdir) if is_same else None
+            root, target = self._connection.config.url, VolumeUrl.parse(url)
+        is_same = target.volume == root.volume and set(target.addresses) == set(root.addresses)
+        return admin.path_below(root.subdir, target.subdir) if is_same else None
 
     @on_loop
     async def connect(self) -> None:
-        """Connect now, to learn of errors early."""
+        """Connect now instead of at the first use. Raises OSError if that fails."""
         await self._connection.client()
 
     @on_loop
@@ -121,7 +127,7 @@ class AsyncVolume:
 
     @on_loop
     async def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
-        """Run a coroutine function with the client's parts, on their loop. For KeelFS's own tools: it is not a stable API."""
+        """Run `work(client)` on the client's event loop. This is for KeelFS's own tools, and is not a stable API."""
         return await work(await self._connection.client())
 
     async def _paths(self) -> PathResolver:
@@ -131,7 +137,7 @@ class AsyncVolume:
 
     @on_loop
     async def open(self, path: AnyPath, mode: str = "rb", *, permissions: int = 0o666) -> AsyncFile:
-        """Open a file in a binary mode of the built-in `open`. `permissions`: of a new file, before the umask."""
+        """Open a file in a binary mode of the built-in `open`. A new file gets `permissions`, minus the umask."""
         flags = flags_of(mode)
         if "b" not in mode:
             raise ValueError(f"an async file is binary; use the mode {mode.replace('t', '') + 'b'!r}")
@@ -158,17 +164,20 @@ class AsyncVolume:
 
     @on_loop
     async def open_unnamed(self, directory: AnyPath = "/", *, permissions: int = 0o666) -> AsyncFile:
-        """Create a file without a name, as O_TMPFILE does. Its `publish` gives it one; otherwise it ends with its close."""
+        """Create an unnamed file, as O_TMPFILE does. It is deleted on close, unless `publish` has given it a name."""
         return await self._open(directory, _UNNAMED, permissions)
 
     @on_loop
     async def read_bytes(self, path: AnyPath, start: int | None = None, stop: int | None = None) -> bytes:
-        """The contents of a file, or the part that the slice [start:stop] selects."""
+        """Return the contents of a file, or the part that the slice [start:stop] selects."""
         async with await self.open(path) as file:
             return await file.read_range(start, stop)
 
     async def write_bytes(self, path: AnyPath, data: Buffer, *, exclusive: bool = False) -> int:
-        """Create or overwrite a file. With `exclusive`, an existing one is FileExistsError. Returns the number of bytes."""
+        """Create or overwrite a file, and return the number of bytes written.
+
+        With `exclusive`, raise FileExistsError if the file exists.
+        """
         with Lent.of_data(data) as content:
             return await self._write(path, content, exclusive)
 
@@ -178,7 +187,7 @@ class AsyncVolume:
             return await file._write_at(data, 0)  # noqa: SLF001
 
     async def read_text(self, path: AnyPath, encoding: str = "utf-8", errors: str = "strict") -> str:
-        """The contents of a file. Line ends are not translated."""
+        """Return the contents of a file as text. Line endings are not translated."""
         return (await self.read_bytes(path)).decode(encoding, errors)
 
     async def write_text(self, path: AnyPath, data: str, encoding: str = "utf-8", errors: str = "strict") -> int:
@@ -191,61 +200,64 @@ class AsyncVolume:
     @overload
     async def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool) -> list[bytes | OSError]: ...
     async def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool = False) -> list[Any]:
-        """Read each (path, start, stop) as `read_bytes` does, in parallel; each file is opened once. With `return_exceptions`,
-        an OSError takes the place of a result."""
+        """Read each (path, start, stop) as `read_bytes` does, and return the results in the same order.
+
+        The reads run in parallel, and each file is opened once. With `return_exceptions`, a failed read's OSError is returned
+        in its place instead of being raised.
+        """
         return await self._read_ranges(list(ranges), return_exceptions)
 
     @on_loop
     async def _read_ranges(self, ranges: list[FileRange], return_exceptions: bool) -> list[bytes | OSError]:
-        found: list[bytes | OSError] = [b""] * len(ranges)
+        outcomes: list[bytes | OSError] = [b""] * len(ranges)
         by_path: dict[str | bytes, list[int]] = {}
-        for at, (path, _, _) in enumerate(ranges):
-            by_path.setdefault(os.fspath(path), []).append(at)
+        for index, (path, _, _) in enumerate(ranges):
+            by_path.setdefault(os.fspath(path), []).append(index)
 
-        def fail(error: OSError, *places: int) -> None:
+        def fail(error: OSError, *indexes: int) -> None:
             if not return_exceptions:
                 raise error
-            for at in places:
-                found[at] = error
+            for index in indexes:
+                outcomes[index] = error
 
-        async def read_range(file: AsyncFile, at: int) -> None:
+        async def read_range(file: AsyncFile, index: int) -> None:
             try:
-                found[at] = await file.read_range(*ranges[at][1:])
+                outcomes[index] = await file.read_range(*ranges[index][1:])
             except OSError as error:
-                fail(error, at)
+                fail(error, index)
 
         async def read_file(path: str | bytes) -> None:
             try:
                 async with await self.open(path) as file:
-                    await for_each(by_path[path], partial(read_range, file), RANGES)
+                    await for_each(by_path[path], partial(read_range, file), CONCURRENT_RANGES)
             except OSError as error:
                 fail(error, *by_path[path])
 
-        await for_each(by_path, read_file, _FILES)
-        return found
+        await for_each(by_path, read_file, _OPEN_FILES_MAX)
+        return outcomes
 
     # attributes
 
     @on_loop
     async def stat(self, path: AnyPath, *, follow_symlinks: bool = True) -> os.stat_result:
-        """The attributes at a path, as from os.stat. `st_dev` is 0."""
+        """Return the attributes of a path, as os.stat does. `st_dev` is always 0."""
         with OsErrors(path):
             return stat_of(await (await self._paths()).find(path, follow=follow_symlinks))
 
     async def lstat(self, path: AnyPath) -> os.stat_result:
-        """The attributes at a path without following a symbolic link, as from os.lstat."""
+        """Return the attributes of a path without following a symbolic link, as os.lstat does."""
         return await self.stat(path, follow_symlinks=False)
 
     async def exists(self, path: AnyPath) -> bool:
-        """Whether the path exists. An error that leaves the answer open, such as PermissionError, is raised."""
+        """Return whether the path exists. Unlike os.path.exists, raise inconclusive errors such as PermissionError."""
         return bool(await self._mode(path))
 
     async def isdir(self, path: AnyPath) -> bool:
-        """Whether the path leads to a directory, as with Path.is_dir."""
+        """Return whether the path resolves to a directory, as Path.is_dir does."""
         return stat.S_ISDIR(await self._mode(path))
 
     async def isfile(self, path: AnyPath) -> bool:
-        """Whether the path leads to a regular file, as with Path.is_file."""
+        """Return whether the path resolves to a regular file, as Path.is_file does."""
         return stat.S_ISREG(await self._mode(path))
 
     @on_loop
@@ -256,7 +268,7 @@ class AsyncVolume:
 
     @on_loop
     async def statvfs(self, path: AnyPath = "/") -> os.statvfs_result:
-        """The space and inodes under the tightest limit that applies, as from os.statvfs."""
+        """Return the total and free space and inodes, as os.statvfs does, under the tightest limit that applies to the path."""
         with OsErrors(path):
             paths = await self._paths()
             size, blocks, free, files, files_free, name_max = await paths.at(
@@ -270,7 +282,7 @@ class AsyncVolume:
         await self._change(path, NO_CHANGES._replace(valid=FATTR_MODE, mode=mode & 0o7777), True)
 
     async def chown(self, path: AnyPath, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
-        """Change the owner and group, as os.chown does: -1 leaves one as it is."""
+        """Change the owner and group, as os.chown does. Pass -1 to leave either unchanged."""
         if not (-1 <= uid < _NO_ID and -1 <= gid < _NO_ID):
             raise OverflowError(f"a user or group ID must be -1, or from 0 to {_NO_ID - 1}")
         valid = (FATTR_UID if uid != -1 else 0) | (FATTR_GID if gid != -1 else 0)
@@ -297,7 +309,7 @@ class AsyncVolume:
         async def change(attr: Attr) -> None:
             paths.require_writable()
             if changes.valid & FATTR_SIZE and stat.S_ISREG(mode_of(attr)):
-                await paths.require(attr, os.W_OK)  # before the client drops unstored data beyond the new end
+                await paths.require(attr, os.W_OK)  # check first: setattr discards dirty data beyond the new size
             await shielded(paths.files.attributes.setattr(attr.ino, changes, None, paths.caller))
 
         with OsErrors(path):
@@ -308,23 +320,28 @@ class AsyncVolume:
 
     @on_loop
     async def listdir(self, path: AnyPath = "/") -> list[str]:
-        """The names in a directory, in no particular order."""
+        """Return the names in a directory, in no particular order."""
         with OsErrors(path):
             paths = await self._paths()
             return [os.fsdecode(item.name) for item in await paths.at(path, partial(listing, paths))]
 
     @on_loop
     async def scandir(self, path: AnyPath = "/", *, prefix: str = "") -> list[DirEntry]:
-        """The entries of a directory with their attributes, in no particular order. With `prefix`, only the names that begin
-        with it are read."""
+        """Return the entries of a directory with their attributes, in no particular order.
+
+        With `prefix`, only the names that begin with it are read.
+        """
         with OsErrors(path):
-            paths, shown = await self._paths(), os.fsdecode(path)
+            paths, directory = await self._paths(), os.fsdecode(path)
             items = await paths.at(path, partial(listing_with_attributes, paths, prefix=os.fsencode(prefix)))
-            return [DirEntry(shown, item) for item in items]
+            return [DirEntry(directory, item) for item in items]
 
     async def walk(self, top: AnyPath = "/") -> AsyncIterator[Level]:
-        """Yield (dirpath, dirnames, filenames) for each directory, from the top down. Remove names from `dirnames` to skip
-        them. Symbolic links count as files. Errors are raised, but a directory that was removed meanwhile is left out."""
+        """Yield (dirpath, dirnames, filenames) for each directory, top-down, as os.walk does.
+
+        Remove names from `dirnames` to skip them. Symbolic links count as files. Errors are raised, except that a directory
+        that is removed during the walk is skipped.
+        """
         pending: list[str] = []
         level: Level | None = await self._level(os.fsdecode(top))
         while level is not None:
@@ -333,12 +350,15 @@ class AsyncVolume:
 
     @on_loop
     async def _level(self, path: str) -> Level:
-        """One step of `walk`."""
+        """Return (dirpath, dirnames, filenames) for one directory."""
         with OsErrors(path):
-            paths, level = await self._paths(), (path, list[str](), list[str]())
+            paths = await self._paths()
+            dirnames: list[str] = []
+            filenames: list[str] = []
             for item in await paths.at(path, partial(listing, paths)):
-                (level[1] if stat.S_ISDIR(item.type << 12) else level[2]).append(os.fsdecode(item.name))
-            return level
+                target = dirnames if stat.S_ISDIR(item.type << 12) else filenames
+                target.append(os.fsdecode(item.name))
+            return path, dirnames, filenames
 
     @on_loop
     async def _next_level(self, last: Level, pending: list[str]) -> Level | None:
@@ -367,13 +387,13 @@ class AsyncVolume:
         """Remove an empty directory, as os.rmdir does."""
         with OsErrors(path):
             paths = await self._paths()
-            place = await paths.place(path)
+            resolved = await paths.place(path)
             paths.require_writable()
-            await shielded(paths.files.names.rmdir(place.parent.ino, place.name, paths.caller))
+            await shielded(paths.files.names.rmdir(resolved.parent.ino, resolved.name, paths.caller))
 
     @on_loop
     async def rmtree(self, path: AnyPath) -> None:
-        """Remove a directory and all below it, as shutil.rmtree does. It stops at the first error."""
+        """Remove a directory tree, as shutil.rmtree does. Stop at the first error."""
         with OsErrors(path):
             await names.remove_tree(await self._paths(), path)
 
@@ -387,7 +407,7 @@ class AsyncVolume:
 
     @on_loop
     async def rename(self, src: AnyPath, dst: AnyPath, *, replace: bool = True) -> None:
-        """Rename atomically, as os.rename does. Without `replace`, an existing `dst` is FileExistsError."""
+        """Rename atomically, as os.rename does. Raises FileExistsError if `dst` exists and `replace` is False."""
         with OsErrors(src, dst):
             await names.rename(await self._paths(), src, dst, replace=replace)
 
@@ -400,9 +420,9 @@ class AsyncVolume:
         """Create a hard link. As in link(2), a symbolic link in `src` is not followed."""
 
         async def link(attr: Attr) -> None:
-            place = await paths.free(dst)
+            resolved = await paths.free(dst)
             await paths.require_linkable(attr)
-            await shielded(paths.files.names.link(attr.ino, place.parent.ino, place.name, paths.caller))
+            await shielded(paths.files.names.link(attr.ino, resolved.parent.ino, resolved.name, paths.caller))
 
         with OsErrors(src, dst):
             paths = await self._paths()
@@ -413,12 +433,12 @@ class AsyncVolume:
         """Create a symbolic link. This API follows only relative links that stay below its directory."""
         with OsErrors(target, path):
             paths, raw = await self._paths(), encoded(target)
-            place = await paths.free(path)
-            await shielded(paths.files.names.symlink(place.parent.ino, place.name, raw, paths.caller))
+            resolved = await paths.free(path)
+            await shielded(paths.files.names.symlink(resolved.parent.ino, resolved.name, raw, paths.caller))
 
     @on_loop
     async def readlink(self, path: AnyPath) -> str:
-        """The target of a symbolic link, as from os.readlink."""
+        """Return the target of a symbolic link, as os.readlink does."""
 
         async def read(attr: Attr) -> bytes:
             if not stat.S_ISLNK(mode_of(attr)):
@@ -434,9 +454,9 @@ class AsyncVolume:
         """Copy a file or a tree without copying its data, as `keelfs file clone` does. `dst` must not exist."""
 
         async def clone(attr: Attr) -> None:
-            place = await paths.free(dst, directory=is_directory(attr))
+            resolved = await paths.free(dst, directory=is_directory(attr))
             await paths.files.syncfs()
-            losses = await shielded(paths.files.names.clone(attr.ino, place.parent.ino, place.name, paths.caller))
+            losses = await shielded(paths.files.names.clone(attr.ino, resolved.parent.ino, resolved.name, paths.caller))
             report(Losses().add_encoded(losses, encoded(dst)))
 
         with OsErrors(src, dst):
@@ -446,83 +466,91 @@ class AsyncVolume:
     # snapshots
 
     async def create_snapshot(self, path: AnyPath, name: str) -> None:
-        """Keep a directory tree as it is now. It appears in `path`/.snapshots/`name`."""
-        await self._with_snapshots(path, lambda at: at.create(os.fsencode(name)))
+        """Create a read-only snapshot of a directory tree. It appears at `path`/.snapshots/`name`."""
+        await self._with_snapshots(path, lambda snapshots: snapshots.create(os.fsencode(name)))
 
     async def snapshots(self, path: AnyPath = "/") -> list[SnapshotDetails]:
-        """The snapshots of a directory, and those of removed directories at or below `path`. The oldest comes first."""
+        """Return the snapshots of a directory, oldest first, including those of removed directories at or below `path`."""
         return await self._with_snapshots(path, Snapshots.all, writes=False)
 
     async def diff_snapshot(self, path: AnyPath, old: str, new: str | None = None) -> list[DiffEntry]:
-        """The paths that were added, removed or modified from the snapshot `old` to `new`. Without `new`: to the live tree,
-        which is not read at one moment."""
-        later = None if new is None else os.fsencode(new)
-        return await self._with_snapshots(path, lambda at: diff(at, os.fsencode(old), later), writes=False)
+        """Return the paths that were added, removed or modified between the snapshots `old` and `new`.
+
+        If `new` is None, compare with the live tree, which is not read atomically.
+        """
+        new_name = None if new is None else os.fsencode(new)
+        return await self._with_snapshots(path, lambda snapshots: diff(snapshots, os.fsencode(old), new_name), writes=False)
 
     async def delete_snapshot(self, path: AnyPath, name: str) -> None:
-        """Delete a snapshot. One with a hold is EBUSY."""
-        await self._with_snapshots(path, lambda at: at.delete(os.fsencode(name)))
+        """Delete a snapshot. Raises OSError with EBUSY if the snapshot has a hold."""
+        await self._with_snapshots(path, lambda snapshots: snapshots.delete(os.fsencode(name)))
 
     async def hold_snapshot(self, path: AnyPath, name: str, hold: str = "keep") -> None:
         """Protect a snapshot from deletion, until `hold` is released."""
-        await self._with_snapshots(path, lambda at: at.hold(os.fsencode(name), hold))
+        await self._with_snapshots(path, lambda snapshots: snapshots.hold(os.fsencode(name), hold))
 
     async def release_snapshot(self, path: AnyPath, name: str, hold: str = "keep") -> None:
-        """Remove a hold from a snapshot, if it has it."""
-        await self._with_snapshots(path, lambda at: at.hold(os.fsencode(name), hold, release=True))
+        """Remove a hold from a snapshot. Do nothing if the snapshot has no such hold."""
+        await self._with_snapshots(path, lambda snapshots: snapshots.hold(os.fsencode(name), hold, release=True))
 
     async def schedule_snapshots(self, path: AnyPath, *, hourly: int = 0, daily: int = 0, weekly: int = 0) -> None:
-        """Replace a directory's schedule: the service keeps so many snapshots of each period. Without counts it ends."""
-        await self._with_snapshots(path, lambda at: at.set_schedule(hourly, daily, weekly))
+        """Replace a directory's snapshot schedule.
+
+        Each count is the number of snapshots to keep for that period. If all are 0, the schedule is removed.
+        """
+        await self._with_snapshots(path, lambda snapshots: snapshots.set_schedule(hourly, daily, weekly))
 
     async def snapshot_schedule(self, path: AnyPath = "/") -> dict[str, int]:
-        """The counts `hourly`, `daily` and `weekly` of a directory's schedule. All are 0 if it has none."""
+        """Return a directory's schedule as counts under the keys `hourly`, `daily` and `weekly`. All are 0 if it has none."""
         return await self._with_snapshots(path, Snapshots.schedule, writes=False)
 
     @on_loop
     async def restore_snapshot(
         self, path: AnyPath, name: str, files: Iterable[AnyPath] = (), *, to: AnyPath | None = None
     ) -> RestoredFiles:
-        """Put `files` back as they were, or the whole directory, as `keelfs snapshot restore` does. `files` start at `path`.
-        `to` is a new name for one of them, or for the directory; then nothing else changes. It follows no symbolic links."""
+        """Restore files from the snapshot `name` of the directory `path`, as `keelfs snapshot restore` does.
+
+        `files` are relative to `path`. By default, the whole directory is restored. With `to`, a single file or the directory
+        is restored under that new name, and nothing else changes. Symbolic links are not followed.
+        """
         if isinstance(files, str | bytes):
             raise TypeError("files must be a list of paths")
         with OsErrors(path, to):
             paths = await self._paths()
             paths.require_writable()
             await paths.files.syncfs()
-            url, inside = await _in_volume(paths, encoded(path))
-            other, place = (url, None) if to is None else await _in_volume(paths, encoded(to))
-            if other != url:
+            url, path_in_volume = await _in_volume(paths, encoded(path))
+            target_url, target_path = (url, None) if to is None else await _in_volume(paths, encoded(to))
+            if target_url != url:
                 raise FsError(errno.EXDEV, "a snapshot can be restored only in its own volume")
-            wanted = FileRestoreOptions(url.subdir, inside, os.fsencode(name), [*map(encoded, files)], place)
+            options = FileRestoreOptions(url.subdir, path_in_volume, os.fsencode(name), [*map(encoded, files)], target_path)
             async with paths.client.second_session(url) as meta:
-                return await restore(meta, cred_of(paths.caller), wanted)
+                return await restore(meta, cred_of(paths.caller), options)
 
     @on_loop
     async def _with_snapshots(self, path: AnyPath, work: Callable[[Snapshots], Awaitable[T]], *, writes: bool = True) -> T:
         with OsErrors(path):
             paths, ino = await self._paths(), 0
             if await names.found(paths, path) is None:  # snapshots outlive their directory
-                way = [one for one in encoded(path).split(b"/") if one != b"."]
+                components = [name for name in encoded(path).split(b"/") if name != b"."]
             else:
-                place = await paths.place(path, follow=True)
-                ino = place._replace(needs_directory=True).existing().ino
-                way = [*place.way, b"" if place.name in DOTS else place.name]
+                resolved = await paths.place(path, follow=True)
+                ino = resolved._replace(needs_directory=True).existing().ino
+                components = [*resolved.way, b"" if resolved.name in DOTS else resolved.name]
             if writes:
                 paths.require_writable()
             if work is not Snapshots.all:
                 await paths.files.syncfs()
-            top, way = await paths.last_volume([*filter(None, way)])
-            async with paths.files.using(top) as (home, root):
-                whole = b"/" + b"/".join(filter(None, [home.meta.url.subdir, *way]))
-                return await work(Snapshots(home.meta, cred_of(paths.caller), whole, root if ino == top else ino))
+            top, components = await paths.last_volume([*filter(None, components)])
+            async with paths.files.using(top) as (client, root):
+                full_path = b"/" + b"/".join(filter(None, [client.meta.url.subdir, *components]))
+                return await work(Snapshots(client.meta, cred_of(paths.caller), full_path, root if ino == top else ino))
 
     # extended attributes and ACLs
 
     @on_loop
     async def getxattr(self, path: AnyPath, attribute: AnyPath, *, follow_symlinks: bool = True) -> bytes:
-        """The value of an extended attribute, as from os.getxattr."""
+        """Return the value of an extended attribute, as os.getxattr does."""
         with OsErrors(path):
             paths = await self._paths()
             return await paths.at(path, lambda attr: xattrs.get(paths, attr, attribute), follow=follow_symlinks)
@@ -538,13 +566,13 @@ class AsyncVolume:
 
     @on_loop
     async def listxattr(self, path: AnyPath, *, follow_symlinks: bool = True) -> list[str]:
-        """The names of the extended attributes, as from os.listxattr."""
+        """Return the names of the extended attributes, as os.listxattr does."""
         with OsErrors(path):
             paths = await self._paths()
-            found = await paths.at(
+            name_list = await paths.at(
                 path, lambda attr: result_of(paths.files.attributes.listxattr(attr.ino, paths.caller)), follow=follow_symlinks
             )
-            return [os.fsdecode(name) for name in found.split(b"\0") if name]
+            return [os.fsdecode(name) for name in name_list.split(b"\0") if name]
 
     @on_loop
     async def removexattr(self, path: AnyPath, attribute: AnyPath, *, follow_symlinks: bool = True) -> None:
@@ -555,14 +583,16 @@ class AsyncVolume:
 
     @on_loop
     async def getacl(self, path: AnyPath, *, default: bool = False) -> str:
-        """The ACL as text with numeric IDs: "user::rw-,user:1000:r--,group::r--,mask::r--,other::---". `default`: the one
-        that a directory passes on; "" if there is none."""
+        """Return the ACL as text with numeric IDs, such as "user::rw-,user:1000:r--,group::r--,mask::r--,other::---".
+
+        With `default`, return a directory's default ACL, or "" if it has none.
+        """
         with OsErrors(path):
             paths = await self._paths()
             return await paths.at(path, lambda attr: xattrs.acl_text(paths, attr, default=default))
 
     async def setacl(self, path: AnyPath, acl: str, *, default: bool = False) -> None:
-        """Replace the ACL, as `setfacl --set` does. Users and groups are names or numbers. "" removes it."""
+        """Replace the ACL, as `setfacl --set` does. Users and groups may be names or IDs. An empty string removes the ACL."""
         try:
             await self.setxattr(path, xattrs.acl_name(default), xattrs.acl_value(acl))
         except OSError as error:
@@ -574,15 +604,15 @@ class AsyncVolume:
 
     @on_loop
     async def quota(self, path: AnyPath = "/") -> Quota:
-        """The usage and limits of a directory."""
+        """Return the usage and quota limits of a directory."""
         with OsErrors(path):
             paths = await self._paths()
             attr = await _directory(paths, path)
-            used = [int(await xattrs.get(paths, attr, name)) for name in _USAGE]
+            usage = [int(await xattrs.get(paths, attr, name)) for name in _USAGE]
             limits = ""
             with ignoring(errno.ENODATA):
                 limits = (await xattrs.get(paths, attr, "keel.quota")).decode()
-            return Quota(*used, **{name: int(value) for name, value in (one.split("=") for one in limits.split())})
+            return Quota(*usage, **{name: int(value) for name, value in (pair.split("=") for pair in limits.split())})
 
     @on_loop
     async def set_quota(
@@ -597,8 +627,11 @@ class AsyncVolume:
         trash_bytes: int = 0,
         trash_inodes: int = 0,
     ) -> None:
-        """Replace the limits of a directory; 0 is none. `grace_s` 0 leaves the grace period as it is. It needs a certificate
-        whose grant has `--quotas` for a directory above, and access to the admin port."""
+        """Replace the quota limits of a directory.
+
+        A limit of 0 means no limit, and a `grace_s` of 0 keeps the current grace period. This needs access to the admin port,
+        and a certificate whose grant has `--quotas` for an ancestor directory.
+        """
         limits = {"bytes": bytes, "inodes": inodes, "soft_bytes": soft_bytes, "soft_inodes": soft_inodes}
         limits |= {"trash_bytes": trash_bytes, "trash_inodes": trash_inodes}
         if not any(limits.values()):
@@ -610,29 +643,33 @@ class AsyncVolume:
             attr = await _directory(paths, path)
             paths.require_writable()
             await paths.files.syncfs()
-            _, home, ino = await paths.files.volumes.reach(attr.ino)
-            config = replace(paths.client.config, url=home.meta.url)
+            _, client, ino = await paths.files.volumes.reach(attr.ino)
+            config = replace(paths.client.config, url=client.meta.url)
             await runner().run_delaying_forks(in_daemon_thread(partial(admin.set_quota, config, ino, limits)))
 
     @on_loop
     async def watch(self, path: AnyPath = "/", *, after: str | None = None) -> Watch:
-        """The changes below a directory, from now on or `after` the position of an earlier change. Close it when done. It
-        needs a certificate whose grant names no users, and access to the admin port."""
+        """Return a stream of the changes below a directory. Close it when done.
+
+        The stream starts now, or `after` the position of an earlier change. This needs access to the admin port, and a
+        certificate whose grant is not limited to certain users.
+        """
         with OsErrors(path):
             paths = await self._paths()
-            place = await paths.place(path, follow=True)
-            await paths.require(place._replace(needs_directory=True).existing(), os.R_OK)
+            resolved = await paths.place(path, follow=True)
+            await paths.require(resolved._replace(needs_directory=True).existing(), os.R_OK)
             await paths.files.syncfs()
-            whole = place.way if place.name in DOTS else [*place.way, place.name]
-            top, way = await paths.last_volume(whole)
+            all_components = resolved.way if resolved.name in DOTS else [*resolved.way, resolved.name]
+            top, components = await paths.last_volume(all_components)
             url = (await paths.files.volumes.reach(top))[1].meta.url
-            inside, junction = b"/".join(filter(None, [url.subdir, *way])), b"/".join(whole[: len(whole) - len(way)])
-            return await Watch.start(replace(paths.client.config, url=url), path, inside, after, junction)
+            path_in_volume = b"/".join(filter(None, [url.subdir, *components]))
+            junction = b"/".join(all_components[: len(all_components) - len(components)])
+            return await Watch.start(replace(paths.client.config, url=url), path, path_in_volume, after, junction)
 
 
 async def _in_volume(paths: PathResolver, path: bytes) -> tuple[VolumeUrl, bytes]:
-    """The URL of the last volume on a path, and the path there."""
-    await names.found(paths, path)  # which meets the junctions on the way
+    """Return the URL of the volume that contains `path`, after any junctions, and the path within that volume."""
+    await names.found(paths, path)  # the lookup discovers the junctions on the path
     top, below = await paths.last_volume([name for name in path.split(b"/") if name not in (b"", b".")])
     url = (await paths.files.volumes.reach(top))[1].meta.url
     return url, path if top == paths.files.root else b"/" + b"/".join(below)

@@ -1,4 +1,4 @@
-"""The assembled client of a volume, and the connection that starts one in each process that uses the volume."""
+"""The client behind a volume object, which each process starts separately at its first use."""
 
 from __future__ import annotations
 
@@ -50,8 +50,11 @@ _PERMITTED_MAX: Final = 10_000
 
 
 class Client:
-    """A session, with its caches and data path. Create it with `start`, on the event loop that uses it. Nothing here checks
-    permissions or resolves paths: see paths.py. `files` crosses junctions; the other parts are those of the top volume."""
+    """A session with its caches and data path. Create it with `start`, on the event loop that uses it.
+
+    It neither checks permissions nor resolves paths: paths.py does that. `files` crosses junctions, and the other attributes
+    belong to the top volume.
+    """
 
     def __init__(
         self, config: Config, meta: MetaClient, parts: DataParts, stack: contextlib.AsyncExitStack, refusal: str = ""
@@ -72,13 +75,17 @@ class Client:
         self.files = cross_junctions(
             config, VolumeClient(meta, top, top), parts, set_aside, stack, read_only=self.is_read_only, refusal=refusal
         )
-        #: What ACLs have allowed, by encoded attributes, caller and mask. A change of an ACL changes the attributes.
+        #: Caches successful ACL checks by (encoded attributes, caller, mask). It needs no invalidation, because changing an ACL
+        #: also changes the attributes.
         self.permitted: Recent[tuple[bytes, Caller, int], bool] = Recent(_PERMITTED_MAX)
         self._has_host_ids = has_host_ids()  # a process with threads cannot change its user namespace
 
     @classmethod
     async def start(cls, config: Config, refusal: str = "") -> Client:
-        """Attach and start a client. `refusal`: why it crosses no junction. Raises ClientError or FsError."""
+        """Attach and start a client. If `refusal` is set, crossing a junction fails with that reason.
+
+        Raises ClientError or FsError.
+        """
         async with contextlib.AsyncExitStack() as stack:
             meta = await following(config.url, partial(_attach, config))
             keep_session(meta, config.access, stack)
@@ -99,7 +106,10 @@ class Client:
 
     @contextlib.asynccontextmanager
     async def second_session(self, url: VolumeUrl) -> AsyncIterator[MetaClient]:
-        """A session for changes that bypass the caches. The leader invalidates them only for the changes of other sessions."""
+        """Open a separate session for changes that bypass this client's caches.
+
+        The leader sends no invalidations for a session's own changes, so using the main session would leave its caches stale.
+        """
         name = f"{socket.gethostname()}: Python (process {os.getpid()})"
         timeouts = Timeouts(full_s=0.0, close_s=1.0)
         url = replace(url, addresses=tuple(dict.fromkeys((*self.meta.dialer.placement.nodes, *url.addresses))))
@@ -112,21 +122,21 @@ class Client:
         return self.config.read_only or self.meta.terms.read_only
 
     def caller(self) -> Caller:
-        """The user of this process, or the one that squashing maps it to. The server checks the changes of this caller."""
+        """Return this process's credentials after squashing. The server checks the permissions of changes against them."""
         terms = self.meta.terms
         if terms.squash:
             return Caller(terms.users[0], terms.groups[0], 0, True, terms.groups)
-        if self._has_host_ids:  # every call gets here, and reading the ID maps takes 0.1 ms
-            own = Caller(os.geteuid(), os.getegid(), os.getpid(), True, tuple(os.getgroups()))
+        if self._has_host_ids:  # a fast path: this runs for every call, and reading the ID maps takes 0.1 ms
+            caller = Caller(os.geteuid(), os.getegid(), os.getpid(), True, tuple(os.getgroups()))
         else:
-            own = Caller(*own_user(), os.getpid(), True, tuple(own_groups()))
-        return self.config.squash.anon if self.config.squash.maps(own) else own
+            caller = Caller(*own_user(), os.getpid(), True, tuple(own_groups()))
+        return self.config.squash.anon if self.config.squash.maps(caller) else caller
 
 
 async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
     name = f"{socket.gethostname()}: Python (process {os.getpid()})"
     leases = config.leases and not config.read_only
-    # Transient, for a gateway: `keelfs gc` need not spare the objects of its unfinished uploads after a crash.
+    # A gateway's session is transient, so that `keelfs gc` can delete the objects of its unfinished uploads after a crash.
     options = pb.Attach(consistency=CONSISTENCY[config.consistency], transient=config.transient and not leases)
     access = replace(config.access, note=shared_note(VolumeUrl(url.addresses, url.volume)))
     return await MetaClient.connect(
@@ -135,38 +145,39 @@ async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
 
 
 async def top_of_grant(config: Config) -> VolumeUrl:
-    """The directory of the grant that covers the URL, which need not exist; or the snapshot that it names with `@`.
-    Raises ClientError.
+    """Return the URL of the grant that covers `config.url`, or of the snapshot that it names with `@`. Raises ClientError.
 
-    It tries the URL, and then each directory above it until one exists. It cannot start at the top: the servers choose the
-    grant by the directory, and log each attempt outside a grant as a refusal."""
-    url, missing = config.url, None
+    The URL need not exist: this tries it and then each ancestor, until one exists. It cannot start at the root, because the
+    servers choose the grant by the directory, and log each attempt outside a grant as a refusal.
+    """
+    url, not_found = config.url, None
     while True:
         try:
             meta = await _attach(config, url)
         except BelowJunction as junction:
-            if (further := junction.follow(url)) is None:
+            if (attached_url := junction.follow(url)) is None:
                 raise
-            below = (await top_of_grant(replace(config, url=further))).subdir
+            below = (await top_of_grant(replace(config, url=attached_url))).subdir
             if url.subdir[len(junction.path) :].startswith(b"@"):  # the top is that snapshot
-                return replace(url, subdir=junction.path + b"@" + further.subdir.split(b"/")[1])
+                return replace(url, subdir=junction.path + b"@" + attached_url.subdir.split(b"/")[1])
             return replace(url, subdir=(junction.path + b"/" + below).rstrip(b"/"))
         except ClientError as error:
             if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
-                if missing is not None and error.errno == errno.EACCES:  # the grant's own directory is missing
-                    raise missing from None
+                if not_found is not None and error.errno == errno.EACCES:  # the grant's own directory is missing
+                    raise not_found from None
                 raise
-            url, missing = replace(url, subdir=url.subdir.rpartition(b"/")[0]), error
+            url, not_found = replace(url, subdir=url.subdir.rpartition(b"/")[0]), error
         else:
             await meta.close()
-            before, at, after = url.subdir.rpartition(b"@")
-            if at and not is_live(meta.root):  # no path from the top may lead there: the snapshot's directory may be gone
-                return replace(url, subdir=before + at + after.partition(b"/")[0])
+            before, separator, after = url.subdir.rpartition(b"@")
+            # Use the snapshot as the root. Its directory may be deleted, which makes it unreachable from the grant's root.
+            if separator and not is_live(meta.root):
+                return replace(url, subdir=before + separator + after.partition(b"/")[0])
             return replace(url, subdir=meta.terms.path)
 
 
-class _Started:
-    """A client that belongs to one runner, from the start of its connecting."""
+class _ClientLifecycle:
+    """Starts and closes one client. The runner owns this object even while the client is still connecting."""
 
     def __init__(self, config: Config) -> None:
         self.runner = runner()
@@ -205,9 +216,12 @@ class _Started:
 
 
 class SharedClient:
-    """The client of a volume and its files. It ends when all of them are gone. Coroutines run on the runner's loop."""
+    """The client that a volume object and its open files share. It closes when the last of them is garbage collected.
 
-    _started: _Started | None = None
+    Its coroutines must run on the runner's loop.
+    """
+
+    _started: _ClientLifecycle | None = None
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -220,12 +234,12 @@ class SharedClient:
         return started.client if started is not None and started.is_usable else None
 
     async def client(self) -> Client:
-        """The client of this process, with valid caches. Connects if necessary. Raises OSError or ValueError."""
+        """Return this process's client with valid caches, connecting if necessary. Raises OSError or ValueError."""
         while (client := self.current) is None:
             if self.is_closed:
                 raise ValueError("I/O operation on a closed volume")
             if self._started is None or not self._started.is_usable:
-                self._started = _Started(self.config)
+                self._started = _ClientLifecycle(self.config)
             await asyncio.shield(self._started.task)
         client.files.check_lease()
         return client

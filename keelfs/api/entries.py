@@ -20,30 +20,45 @@ from keelfs.client.operations import FATTR_ATIME, FATTR_ATIME_NOW, FATTR_MTIME, 
 from keelfs.core.name_order import place_of
 
 NO_CHANGES: Final = AttrChanges(0, 0, 0, 0, 0, 0, 0, 0)
-_GETATTRS: Final = 64  # at a time
+_CONCURRENT_GETATTRS: Final = 64
 _PAGE_MIN: Final = 32
 _PAGE_MAX: Final = 512
 
 
 def stat_of(attr: Attr) -> os.stat_result:
     """Convert attributes to an os.stat_result. `st_dev` is 0."""
-    f, (atime_ns, mtime_ns, ctime_ns) = attr.fields, times_of(attr)
-    rest = {
-        "st_atime": f.atime_s + f.atime_nsec * 1e-9,
-        "st_mtime": f.mtime_s + f.mtime_nsec * 1e-9,
-        "st_ctime": f.ctime_s + f.ctime_nsec * 1e-9,
+    fields = attr.fields
+    atime_ns, mtime_ns, ctime_ns = times_of(attr)
+    extra = {
+        "st_atime": fields.atime_s + fields.atime_nsec * 1e-9,
+        "st_mtime": fields.mtime_s + fields.mtime_nsec * 1e-9,
+        "st_ctime": fields.ctime_s + fields.ctime_nsec * 1e-9,
         "st_atime_ns": atime_ns,
         "st_mtime_ns": mtime_ns,
         "st_ctime_ns": ctime_ns,
-        "st_blksize": f.blksize,
-        "st_blocks": f.blocks,
-        "st_rdev": f.rdev,
+        "st_blksize": fields.blksize,
+        "st_blocks": fields.blocks,
+        "st_rdev": fields.rdev,
     }
-    return os.stat_result((f.mode, f.ino, 0, f.nlink, f.uid, f.gid, f.size, f.atime_s, f.mtime_s, f.ctime_s), rest)
+    return os.stat_result(
+        (
+            fields.mode,
+            fields.ino,
+            0,
+            fields.nlink,
+            fields.uid,
+            fields.gid,
+            fields.size,
+            fields.atime_s,
+            fields.mtime_s,
+            fields.ctime_s,
+        ),
+        extra,
+    )
 
 
 def new_times(times: tuple[float, float] | None, ns: tuple[int, int] | None) -> AttrChanges:
-    """The arguments of os.utime as a change."""
+    """Convert the arguments of os.utime to attribute changes."""
     if times is not None and ns is not None:
         raise ValueError("give either times or ns, not both")
     if times is not None:
@@ -59,7 +74,7 @@ def _nanoseconds(seconds: float) -> int:
 
 
 class DirEntry:
-    """Like os.DirEntry, as of the listing. Its methods send no requests, and never follow a symbolic link."""
+    """A directory entry, like os.DirEntry. Its methods use the data of the listing, and never follow a symbolic link."""
 
     __slots__ = ("_item", "name", "path")
 
@@ -81,7 +96,7 @@ class DirEntry:
         return stat.S_ISLNK(self._item.type << 12)
 
     def stat(self) -> os.stat_result:
-        """The entry's attributes. Raises PermissionError if the directory may be read but not searched."""
+        """Return the entry's attributes. Raises PermissionError if the directory is readable but not searchable."""
         if self._item.attr is None:
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), self.path)
         return stat_of(self._item.attr)
@@ -94,12 +109,15 @@ class DirEntry:
 
 
 def place(item: DirItem) -> bytes:
-    """The name, with a slash if it is a directory. Name order sorts by this."""
+    """Return an entry's sort key in name order: its name, with a trailing slash for a directory."""
     return place_of(item.name, item.type)
 
 
 class NameOrder:
-    """Reads a directory forwards in name order, without the checks. A page is the larger, the more of the last one was used."""
+    """A forward cursor over a directory in name order. It does not check permissions.
+
+    The size of each page adapts to how much of the previous page was used.
+    """
 
     def __init__(self, paths: PathResolver, ino: int) -> None:
         self._paths, self._ino = paths, ino
@@ -108,7 +126,7 @@ class NameOrder:
         self._used = 0
 
     async def first(self, start: bytes) -> DirItem | None:
-        """The first entry whose `place` is `start` or later. It may lack attributes. `start` must never decrease."""
+        """Return the first entry whose sort key is at least `start`, which must never decrease. It may lack attributes."""
         while True:
             while self._items and place(self._items[0]) < start:
                 self._items.popleft()
@@ -123,13 +141,15 @@ class NameOrder:
 
 
 async def listing(paths: PathResolver, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
-    """The entries of a directory whose names begin with `prefix`, without `.` and `..`. Some may lack attributes."""
+    """Return a directory's entries whose names begin with `prefix`, without `.` and `..`. Some may lack attributes."""
     if not is_directory(directory):
         raise FsError(errno.ENOTDIR)
     await paths.require(directory, os.R_OK)
     if not prefix:
         return [item async for batch in batches(paths, directory.ino, plus=True) for item in batch]
-    names, items, start = NameOrder(paths, directory.ino), list[DirItem](), prefix
+    names = NameOrder(paths, directory.ino)
+    items: list[DirItem] = []
+    start = prefix
     while (item := await names.first(start)) is not None and item.name.startswith(prefix):
         items.append(item)
         start = place(item) + b"\0"
@@ -137,7 +157,10 @@ async def listing(paths: PathResolver, directory: Attr, prefix: bytes = b"") -> 
 
 
 async def batches(paths: PathResolver, ino: int, *, plus: bool) -> AsyncGenerator[list[DirItem], None]:
-    """Yield a directory's entries in batches, unchecked. `plus`: with attributes. A caller that stops early must close it."""
+    """Yield a directory's entries in batches, without checking permissions. `plus` includes their attributes.
+
+    A caller that stops early must close the generator.
+    """
     files, cookie = paths.files, 0
     fh = (await result_of(files.listings.opendir(ino, paths.caller))).fh
     try:
@@ -159,12 +182,12 @@ async def listing_with_attributes(paths: PathResolver, directory: Attr, prefix: 
             raise
         return [item._replace(attr=None) for item in items]
 
-    async def complete(at: int) -> None:
+    async def complete(index: int) -> None:
         try:
-            items[at] = items[at]._replace(attr=await result_of(paths.files.attributes.getattr(items[at].ino, None)))
+            items[index] = items[index]._replace(attr=await result_of(paths.files.attributes.getattr(items[index].ino, None)))
         except FsError as error:
             if not is_gone(error):
                 raise
 
-    await for_each([at for at, item in enumerate(items) if item.attr is None], complete, _GETATTRS)
+    await for_each([index for index, item in enumerate(items) if item.attr is None], complete, _CONCURRENT_GETATTRS)
     return [item for item in items if item.attr is not None]

@@ -1,4 +1,4 @@
-"""The boundary at which the client's exceptions become those of the standard library."""
+"""Converts the client's exceptions to those of the standard library."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _ERRNO: Final[dict[int, int]] = {
     ExitCode.UNAVAILABLE: errno.ECONNREFUSED,
     ExitCode.DENIED: errno.EACCES,
 }
-#: The client's messages name the options of the command line.
+#: Matches command-line options in the client's messages, so that a note can name their Python equivalents.
 _FLAG: Final = re.compile(r"--(tls-ca|tls-cert|tls-key|token-file|insecure|key-file|key-command)\b")
 
 
 class OsErrors:
-    """A context that raises OSError with these file names, or ValueError for a wrong argument."""
+    """Converts FsError and ClientError in its block to OSError with these file names, or ValueError for a bad argument."""
 
     __slots__ = ("_path", "_path2")
 
@@ -39,18 +39,18 @@ class OsErrors:
 
 
 def translated(error: FsError | ClientError, path: AnyPath, path2: AnyPath | None = None) -> OSError | ValueError:
-    """Convert an error for Python callers. Its reason becomes a note, or the text if the errno says little."""
+    """Convert an error to OSError or ValueError. An FsError's detail becomes a note, and a ClientError keeps its message."""
     names = os.fspath(path), None, None if path2 is None else os.fspath(path2)
     if isinstance(error, FsError):
-        made = OSError(error.errno, os.strerror(error.errno), *names)
+        os_error = OSError(error.errno, os.strerror(error.errno), *names)
         if error.detail:
-            made.add_note(error.detail)
-        return made
+            os_error.add_note(error.detail)
+        return os_error
     text = str(error).removesuffix(".")  # OSError appends a colon and the name
     is_wrong_value = error.exit_code == ExitCode.USAGE and not error.errno
     number = error.errno or _ERRNO.get(error.exit_code, errno.EIO)
-    refusal = ValueError(str(error)) if is_wrong_value else OSError(number, text, *names)
+    converted = ValueError(str(error)) if is_wrong_value else OSError(number, text, *names)
     if options := dict.fromkeys(flag.replace("-", "_") for flag in _FLAG.findall(text)):
         variables = ", ".join(f"KEELFS_{option.upper()}" for option in options)
-        refusal.add_note(f"In Python, use the options {', '.join(options)}, or the environment variables {variables}.")
-    return refusal
+        converted.add_note(f"In Python, use the options {', '.join(options)}, or the environment variables {variables}.")
+    return converted

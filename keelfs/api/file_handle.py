@@ -1,4 +1,4 @@
-"""The one wrapper of an open file. The Python API, the gateways and transfers all read and write through it."""
+"""A low-level file handle. The Python API, the gateways and transfers all read and write through it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.junctions.routing import Junctions
 from keelfs.client.operations import AttrChanges, Caller
 
-#: `read` and `write` ask the file system for this much at a time, as the kernel does.
+#: The request size of `read` and `write`, which matches the kernel's.
 PIECE_BYTES: Final = 1 << 20
 
 
@@ -45,31 +45,35 @@ class FileHandle:
     async def read(self, offset: int, size: int) -> bytes:
         """Read `size` bytes, fewer only at the end of the file."""
         end, pieces = offset + size, list[Buffer]()
-        for at in range(offset, end, PIECE_BYTES):
-            pieces += await self.read_once(at, min(PIECE_BYTES, end - at))
+        for position in range(offset, end, PIECE_BYTES):
+            pieces += await self.read_once(position, min(PIECE_BYTES, end - position))
         return as_bytes(pieces) if size < PIECE_BYTES else await asyncio.to_thread(as_bytes, pieces)
 
     def write_once(self, offset: int, data: memoryview, *, kill_privileges: bool = False) -> Awaitable[int]:
-        """Write with one request, which copies `data` at once. Returns the bytes written: fewer just below a quota."""
+        """Write with one request, which copies `data` immediately. Return the bytes written, which may be fewer
+        near a quota.
+        """
         return result_of(self.files.io.write(self.ino, self.fh, offset, data, kill_privileges))
 
     async def write(self, offset: int, data: Buffer) -> None:
         """Write all of `data`."""
-        view, at = memoryview(data), 0
-        while at < len(view):
-            at += await self.write_once(offset + at, view[at : at + PIECE_BYTES])
+        view, written = memoryview(data), 0
+        while written < len(view):
+            written += await self.write_once(offset + written, view[written : written + PIECE_BYTES])
 
     async def share(self, offset: int, source: FileHandle, start: int, size: int, caller: Caller) -> int:
-        """Put `size` bytes of `source`, from `start`, at `offset` without copying data. Both need the same file system.
+        """Clone `size` bytes at `start` of `source` to `offset`, without copying data. Both handles must have the same `files`.
 
-        Returns the number of bytes, fewer only at the end of `source`. EOPNOTSUPP if the servers refuse to share blocks."""
-        done = 0
-        while done < size:
-            places = (source.ino, source.fh, start + done, self.ino, self.fh, offset + done)
-            if not (count := await self.files.io.copy_range(*places, size - done, caller)):
+        Return the number of bytes, which is short only at the end of `source`. Raises EOPNOTSUPP if the servers refuse to share
+        blocks.
+        """
+        copied = 0
+        while copied < size:
+            positions = (source.ino, source.fh, start + copied, self.ino, self.fh, offset + copied)
+            if not (count := await self.files.io.copy_range(*positions, size - copied, caller)):
                 break
-            done += count
-        return done
+            copied += count
+        return copied
 
     def flush(self) -> Awaitable[None]:
         """Store the written data, as close(2) does."""

@@ -19,13 +19,15 @@ if TYPE_CHECKING:
 
     from keelfs.api.async_file import Range
 
-#: Each refill is a call to another thread, so the buffer is larger than Python's. A small random read fills all of it.
+#: Larger than Python's default, because each refill is a call to another thread. Even a small random read fills it all.
 BUFFER_BYTES: Final = 128 << 10
 
 
 class RawFile(io.RawIOBase):
-    """Like io.FileIO, without a descriptor. Any number of threads may use the methods that name an offset. Reads are short only
-    at the end of the file, and writes never."""
+    """An unbuffered file like io.FileIO, but without a file descriptor.
+
+    The methods that take an offset are thread-safe. Reads are short only at the end of the file, and writes are never short.
+    """
 
     def __init__(self, inner: AsyncFile, mode: str) -> None:
         self._inner = inner
@@ -41,22 +43,22 @@ class RawFile(io.RawIOBase):
     _pieces = blocking(AsyncFile._pieces)  # noqa: SLF001
     _pread = blocking(AsyncFile.pread)
 
-    # The caller's thread copies what a short read returns. For a long one, several threads are faster.
+    # Small reads are copied in the caller's thread. Large reads are faster with several copying threads.
 
     def pread(self, size: int, offset: int) -> bytes:
-        """Read at an offset, as os.pread does. `size` -1: to the end. A long read fetches its blocks in parallel."""
+        """Read at an offset, as os.pread does. A `size` of -1 reads to the end. A long read fetches its blocks in parallel."""
         return buffers.as_bytes(self._pieces(size, offset)) if 0 <= size <= PART_BYTES else self._pread(size, offset)
 
     def preadinto(self, buffer: Buffer, offset: int) -> int:
-        """Like `pread`, into a writable buffer. Returns the number of bytes."""
-        with memoryview(buffer) as given, given.cast("B") as view:
+        """Read at an offset into a writable buffer, and return the number of bytes read."""
+        with memoryview(buffer) as original, original.cast("B") as view:
             if len(view) <= PART_BYTES:
                 return buffers.fill(view, self._pieces(len(view), offset))
             with Lent(view) as target:
                 return self._read_into(target, offset)
 
     def read_ranges(self, ranges: Iterable[Range]) -> list[bytes]:
-        """The bytes that each slice [start:stop] selects, read in parallel."""
+        """Read each (start, stop) in parallel, and return the bytes that each slice [start:stop] selects."""
         return runner().call(partial(self._inner.read_ranges, list(ranges)))
 
     def pwrite(self, data: Buffer, offset: int) -> int:
@@ -65,7 +67,7 @@ class RawFile(io.RawIOBase):
             self._write_at(content, offset)
         return content.size
 
-    # The position moves in the caller's thread. So a buffer that repeats an interrupted call repeats it at the same place.
+    # The position advances in the caller's thread, so that a buffered layer retries an interrupted call at the same offset.
 
     def read(self, size: int | None = -1, /) -> bytes:
         data = self.pread(-1 if size is None else size, self.tell())
@@ -91,7 +93,7 @@ class RawFile(io.RawIOBase):
         return len(copy)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
-        self.tell()
+        self.tell()  # raises if the file is closed
         return self._inner._set_position(offset, whence, self.stat().st_size if whence == os.SEEK_END else 0)  # noqa: SLF001
 
     def tell(self) -> int:
@@ -112,7 +114,7 @@ class RawFile(io.RawIOBase):
         return True
 
     def close(self) -> None:
-        """Store the written data: afterwards it is durable, and others see it. The file is closed even if that fails."""
+        """Close the file, making its data durable and visible to other clients. It is closed even if this raises OSError."""
         if self.closed:
             return
         super().close()
@@ -127,7 +129,7 @@ class RawFile(io.RawIOBase):
 
 
 def check_layers(mode: str, buffering: int, encoding: str | None, errors: str | None, newline: str | None) -> None:
-    """Raise for wrong arguments before the file is created or emptied."""
+    """Validate the arguments of `open`, before the file is created or truncated."""
     if "b" in mode and (encoding, errors, newline) != (None, None, None):
         raise ValueError("binary mode takes no encoding, errors or newline")
     if "b" not in mode:
@@ -137,9 +139,9 @@ def check_layers(mode: str, buffering: int, encoding: str | None, errors: str | 
 
 
 def layered(raw: RawFile, mode: str, buffering: int, encoding: str | None, errors: str | None, newline: str | None) -> IO[Any]:
-    """What the built-in `open` would put over a raw file."""
+    """Wrap a raw file in the buffer and text layers that the built-in `open` would use."""
     if not buffering:
-        return raw  # type: ignore[return-value]  # as io.FileIO, it lacks only what text files have
+        return raw  # type: ignore[return-value]  # like io.FileIO, it lacks only the attributes of text files
     kind = io.BufferedRandom if "+" in mode else io.BufferedWriter if raw.writable() else io.BufferedReader
     buffered = kind(raw, buffering if buffering > 1 else BUFFER_BYTES)
     if "b" in mode:

@@ -15,20 +15,21 @@ if TYPE_CHECKING:
 
     from typing_extensions import Buffer
 
-#: A copy of this size is worth the way to another thread.
+#: The smallest copy that is worth handing to another thread.
 THREAD_BYTES: Final = 1 << 20
 
 
 class Lent:
-    """A buffer, for the length of a `with` block in the caller's thread.
+    """A caller's buffer, borrowed for the duration of a `with` block in the caller's thread.
 
-    An interrupted call goes on for a while on the loop, but its caller may then change or free the memory. So the block ends
-    only after the copies under way, and none begins later."""
+    An interrupted call keeps running on the loop for a while, although its caller may then change or free the memory. So
+    leaving the block waits for the copies in progress, and prevents new ones.
+    """
 
     def __init__(self, buffer: Buffer) -> None:
         """Borrow a buffer. Raises TypeError unless it is contiguous."""
-        with memoryview(buffer) as given:
-            self._view = given.cast("B")
+        with memoryview(buffer) as view:
+            self._view = view.cast("B")
         self.size = len(self._view)
         self._changed = threading.Condition(threading.Lock())
         self._users = 0
@@ -37,8 +38,8 @@ class Lent:
     @classmethod
     def of_data(cls, data: Buffer) -> Self:
         """Borrow data that is only read, or copy it if it is not contiguous."""
-        with memoryview(data) as given:
-            return cls(given if given.c_contiguous and given.nbytes else given.tobytes())
+        with memoryview(data) as view:
+            return cls(view if view.c_contiguous and view.nbytes else view.tobytes())
 
     def __enter__(self) -> Self:
         return self
@@ -52,7 +53,9 @@ class Lent:
 
     @contextlib.contextmanager
     def used(self) -> Iterator[memoryview]:
-        """The bytes, in any thread. The block must not await, or keep a view. ValueError if the caller has left."""
+        """Access the buffer from any thread. The block must not await or keep a view. Raises ValueError if the loan
+        has ended.
+        """
         with self._changed:
             if self._has_ended:
                 raise ValueError("the call has been interrupted")
@@ -65,7 +68,7 @@ class Lent:
                 self._changed.notify()
 
     async def fill(self, at: int, pieces: Sequence[buffers.Buffer]) -> int:
-        """Copy the pieces to `at`, in parallel threads, and return where they end. For the runner's loop."""
+        """Copy the pieces to the offset `at` in parallel threads, and return the end offset. Call this on the runner's loop."""
         copies, start, group = [], at, []
         for piece in pieces:
             group.append(piece)
@@ -80,6 +83,6 @@ class Lent:
                 await asyncio.gather(*copies)
         return at
 
-    def _copy(self, at: int, pieces: Sequence[buffers.Buffer]) -> None:
+    def _copy(self, offset: int, pieces: Sequence[buffers.Buffer]) -> None:
         with self.used() as view:
-            buffers.fill(view[at:], pieces)
+            buffers.fill(view[offset:], pieces)

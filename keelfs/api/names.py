@@ -1,4 +1,4 @@
-"""Operations on names that take more than one request, or have rules of their own in the kernel. All raise FsError."""
+"""Namespace operations that need several requests, or must emulate the kernel's checks. All raise FsError."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from keelfs.client.files.permission import wanted_by
 from keelfs.client.operations import OPEN_KILL_PRIV, DirItem
 
 _OPEN_TRIES: Final = 4
-_REMOVALS: Final = 256  # at a time
+_CONCURRENT_REMOVALS: Final = 256
 
 
 async def open_file(paths: PathResolver, path: AnyPath, flags: int, mode: int) -> tuple[int, int]:
-    """Open as open(2) does, and return the inode and the handle. O_DIRECT tells the file system there is no page cache."""
+    """Open as open(2) does, and return (inode, handle). O_DIRECT is always added, because there is no page cache."""
     flags |= os.O_DIRECT | (OPEN_KILL_PRIV if paths.caller.uid else 0)
     creates, tries = bool(flags & os.O_CREAT), 0
     while True:
-        place = await paths.place(path, follow=not flags & os.O_EXCL, creates=creates)
+        resolved = await paths.place(path, follow=not flags & os.O_EXCL, creates=creates)
         if not creates:
-            place.existing()
+            resolved.existing()
         try:
-            if place.attr is not None:
-                return place.attr.ino, await _open_existing(paths, place, flags)
+            if resolved.attr is not None:
+                return resolved.attr.ino, await _open_existing(paths, resolved, flags)
             paths.require_writable()
             attr, opened = await paths.files.io.create(
-                place.parent.ino, place.name, mode & 0o7777, umask(), flags, paths.caller
+                resolved.parent.ino, resolved.name, mode & 0o7777, umask(), flags, paths.caller
             )
             return attr.ino, opened.fh
         except FsError as error:
@@ -50,22 +50,23 @@ async def open_file(paths: PathResolver, path: AnyPath, flags: int, mode: int) -
             paths = paths.again()  # another client has changed the name
 
 
-async def _open_existing(paths: PathResolver, place: ResolvedPath, flags: int) -> int:
-    attr, wanted = place.existing(), wanted_by(flags)
+async def _open_existing(paths: PathResolver, resolved: ResolvedPath, flags: int) -> int:
+    attr, access_mask = resolved.existing(), wanted_by(flags)
     if flags & os.O_EXCL:
         raise FsError(errno.EEXIST)
     if is_directory(attr):
-        if wanted == os.R_OK:
-            await paths.require(attr, wanted)
+        if access_mask == os.R_OK:
+            await paths.require(attr, access_mask)
         raise FsError(errno.EISDIR)
     if not stat.S_ISREG(mode_of(attr)):
         raise FsError(errno.ENXIO, "pipes, sockets and devices need a mount")
     if flags & os.O_CREAT:
-        paths.require_trusted(place.parent, attr, "regular")
-    if wanted & os.W_OK:
+        paths.require_trusted(resolved.parent, attr, "regular")
+    if access_mask & os.W_OK:
         paths.require_writable()
-    await paths.require(attr, wanted)
-    paths.files.client_at(attr.ino).files.cache.pages.drop(attr.ino)  # or the file system assumes that no read follows
+    await paths.require(attr, access_mask)
+    # Otherwise the file system would assume that the data is in the page cache, and that no read follows.
+    paths.files.client_at(attr.ino).files.cache.pages.drop(attr.ino)
     return (await paths.files.io.open(attr.ino, flags, paths.caller._replace(enforce=False))).fh
 
 
@@ -78,18 +79,18 @@ async def open_unnamed(paths: PathResolver, directory: AnyPath, flags: int, mode
 
 
 async def mkdir(paths: PathResolver, path: AnyPath, mode: int) -> None:
-    place = await paths.free(path, directory=True)
-    await shielded(paths.files.names.mkdir(place.parent.ino, place.name, mode & 0o7777, umask(), paths.caller))
+    resolved = await paths.free(path, directory=True)
+    await shielded(paths.files.names.mkdir(resolved.parent.ino, resolved.name, mode & 0o7777, umask(), paths.caller))
 
 
 async def makedirs(paths: PathResolver, path: bytes, mode: int, *, exist_ok: bool) -> None:
     """Create a directory and its missing parents. As in os.makedirs, only the last one gets `mode`."""
     missing = [path]
-    while (above := posixpath.dirname(missing[-1].rstrip(b"/"))).strip(b"/") and await found(paths, above) is None:
-        missing.append(above)
-    for above in reversed(missing[1:]):
+    while (ancestor := posixpath.dirname(missing[-1].rstrip(b"/"))).strip(b"/") and await found(paths, ancestor) is None:
+        missing.append(ancestor)
+    for ancestor in reversed(missing[1:]):
         with ignoring(errno.EEXIST):
-            await mkdir(paths, above, 0o777)
+            await mkdir(paths, ancestor, 0o777)
     try:
         await mkdir(paths, path, mode)
     except FsError as error:
@@ -99,7 +100,7 @@ async def makedirs(paths: PathResolver, path: bytes, mode: int, *, exist_ok: boo
 
 
 async def found(paths: PathResolver, path: AnyPath) -> Attr | None:
-    """The attributes at a path, or None. Unlike os.path.exists, raises errors that leave the answer open, such as EACCES."""
+    """Return the attributes of a path, or None if it does not exist. Inconclusive errors, such as EACCES, are raised."""
     try:
         return await paths.find(path)
     except FsError as error:
@@ -109,11 +110,11 @@ async def found(paths: PathResolver, path: AnyPath) -> Attr | None:
 
 
 async def unlink(paths: PathResolver, path: AnyPath) -> None:
-    place = await paths.place(path)
+    resolved = await paths.place(path)
     paths.require_writable()
-    if is_directory(place.existing()) and place.needs_directory:
+    if is_directory(resolved.existing()) and resolved.needs_directory:
         raise FsError(errno.EISDIR)
-    await shielded(paths.files.names.unlink(place.parent.ino, place.name, paths.caller))
+    await shielded(paths.files.names.unlink(resolved.parent.ino, resolved.name, paths.caller))
 
 
 async def rename(paths: PathResolver, path: AnyPath, path2: AnyPath, *, replace: bool) -> None:
@@ -134,63 +135,70 @@ async def rename(paths: PathResolver, path: AnyPath, path2: AnyPath, *, replace:
 
 
 async def publish(paths: PathResolver, ino: int, path: AnyPath, *, replace: bool) -> None:
-    """Give a file whose data is stored a name."""
-    place, files, caller = await paths.place(path), paths.files, paths.caller
-    if place.needs_directory or (place.attr is not None and is_directory(place.attr)):
+    """Link an unnamed file at `path`. Its data must already be durable."""
+    resolved = await paths.place(path)
+    files, caller = paths.files, paths.caller
+    if resolved.needs_directory or (resolved.attr is not None and is_directory(resolved.attr)):
         raise FsError(errno.EISDIR if replace else errno.EEXIST)
-    parent = place.parent.ino
-    if place.attr is None or not replace:
+    parent = resolved.parent.ino
+    if resolved.attr is None or not replace:
         try:
-            await files.names.link(ino, parent, place.name, caller)
+            await files.names.link(ino, parent, resolved.name, caller)
             return
         except FsError as error:
             if error.errno != errno.EEXIST or not replace:
                 raise
     if not (terms := files.client_at(ino).meta.terms).read_write:
         raise terms.wrong_mode()
-    await files.names.link_over(ino, parent, place.name, caller)
+    await files.names.link_over(ino, parent, resolved.name, caller)
 
 
 async def remove_tree(paths: PathResolver, path: AnyPath) -> None:
-    """Remove a tree by inode, so that a new symbolic link cannot redirect the removal. Raises OSError for a path below."""
+    """Remove a tree by inode, so that a new symbolic link cannot redirect the removal.
+
+    A failure inside the tree raises OSError with the path of that entry.
+    """
     top, files = await paths.place(path), paths.files
     if top.name in DOTS:
         raise FsError(errno.EINVAL, "the root, `.` and `..` cannot be removed")
     paths.require_writable()
     if not is_directory(top.existing()):
         raise FsError(errno.ENOTDIR)
-    pending = [(top.parent.ino, top.name, os.fsdecode(path), False)]  # the last field: its entries have been dealt with
+    # A stack of (parent, name, path for errors, whether the directory has been emptied).
+    pending = [(top.parent.ino, top.name, os.fsdecode(path), False)]
     while pending:
-        parent, name, shown, is_empty = pending.pop()
+        parent, name, error_path, is_empty = pending.pop()
         if is_empty:
-            await _unless_gone(shown, files.names.rmdir(parent, name, paths.caller))
+            await _unless_gone(error_path, files.names.rmdir(parent, name, paths.caller))
         else:
-            pending.append((parent, name, shown, True))
-            with contextlib.suppress(FileNotFoundError), OsErrors(shown):
-                await _empty(paths, parent, name, shown, pending)
+            pending.append((parent, name, error_path, True))
+            with contextlib.suppress(FileNotFoundError), OsErrors(error_path):
+                await _remove_files(paths, parent, name, error_path, pending)
 
 
-async def _empty(
-    paths: PathResolver, parent: int, name: bytes, shown: str, pending: list[tuple[int, bytes, str, bool]]
+async def _remove_files(
+    paths: PathResolver, parent: int, name: bytes, error_path: str, pending: list[tuple[int, bytes, str, bool]]
 ) -> None:
-    """Remove the files of a directory, and add its directories to `pending`."""
+    """Remove the files of a directory, and push its subdirectories onto `pending`."""
     if (directory := await result_of(paths.files.names.lookup(parent, name, paths.caller))) is None:
         return
-    others = []
+    non_directories = []
     for item in await listing(paths, directory):
         if stat.S_ISDIR(item.type << 12):
-            pending.append((directory.ino, item.name, posixpath.join(shown, os.fsdecode(item.name)), False))
+            pending.append((directory.ino, item.name, posixpath.join(error_path, os.fsdecode(item.name)), False))
         else:
-            others.append(item)
+            non_directories.append(item)
     if pending[-1][0] == directory.ino:
         await paths.require(directory, os.X_OK)
-    await for_each(others, partial(_unlink_item, paths, directory.ino, shown), _REMOVALS)
+    await for_each(non_directories, partial(_unlink_item, paths, directory.ino, error_path), _CONCURRENT_REMOVALS)
 
 
-async def _unlink_item(paths: PathResolver, parent: int, shown: str, item: DirItem) -> None:
-    await _unless_gone(posixpath.join(shown, os.fsdecode(item.name)), paths.files.names.unlink(parent, item.name, paths.caller))
+async def _unlink_item(paths: PathResolver, parent: int, error_path: str, item: DirItem) -> None:
+    await _unless_gone(
+        posixpath.join(error_path, os.fsdecode(item.name)), paths.files.names.unlink(parent, item.name, paths.caller)
+    )
 
 
-async def _unless_gone(shown: str, removal: Coroutine[None, None, None]) -> None:
-    with contextlib.suppress(FileNotFoundError), OsErrors(shown):
+async def _unless_gone(error_path: str, removal: Coroutine[None, None, None]) -> None:
+    with contextlib.suppress(FileNotFoundError), OsErrors(error_path):
         await shielded(removal)

@@ -1,4 +1,4 @@
-"""The options of a volume. What they leave out comes from the settings, as for `keelfs mount`."""
+"""The options of a volume object. Omitted options come from the settings, as for `keelfs mount`."""
 
 from __future__ import annotations
 
@@ -26,8 +26,11 @@ _SWITCHES: Final = frozenset(("read_only", "prefetch", "leases", "insecure", "gr
 
 
 class Options(TypedDict, total=False):
-    """Each has the meaning of the option of `keelfs mount` with that name. Sizes are bytes or text such as "10GiB"; durations
-    are seconds or text such as "5m". None counts as left out."""
+    """The keyword arguments of `Volume` and `AsyncVolume`, which match the options of `keelfs mount`.
+
+    Sizes are bytes or text such as "10GiB". Durations are seconds or text such as "5m". Passing None is the same as omitting an
+    option.
+    """
 
     read_only: bool  # -o ro
     cache_dir: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
@@ -37,7 +40,7 @@ class Options(TypedDict, total=False):
     group_encryption: bool  # False is --no-group-encryption
     buffer_size: int | str
     store_timeout: float | str
-    upload_limit: int | str  # bytes a second
+    upload_limit: int | str  # bytes per second
     download_limit: int | str
     consistency: Literal["local", "session", "strong"]
     prefer_node: str
@@ -56,8 +59,8 @@ class Options(TypedDict, total=False):
 class Config(ClientConfig):
     read_only: bool = False
     leases: bool = False
-    transient: bool = False  # as in Attach
-    admin: str = ""  # addresses of the admin port, if they are not the usual ones
+    transient: bool = False  # see `transient` in the protobuf message Attach
+    admin: str = ""  # admin addresses, if they differ from the defaults
 
 
 def config_of(url: str, options: Options) -> Config:
@@ -66,39 +69,41 @@ def config_of(url: str, options: Options) -> Config:
         raise TypeError(f"there is no option {min(unknown)!r}; the options are {', '.join(Options.__annotations__)}")
     options = cast("Options", {name: value for name, value in options.items() if value is not None})
     for name, value in options.items():
-        if name in _SWITCHES and not isinstance(value, bool):  # as text, even "false" and 0 would be true
+        if name in _SWITCHES and not isinstance(value, bool):  # both "false" and 0 would become truthy strings
             raise ValueError(f"the option {name} must be True or False, not {value!r}")
     with OsErrors(url):
-        parsed, site = VolumeUrl.parse(url), _settings(options)
-        if site.consistency not in CONSISTENCY:
-            raise ValueError(f"consistency {site.consistency!r} is not one of {', '.join(CONSISTENCY)}")
-        if site.squash not in WHO:
-            raise ValueError(f"the setting squash {site.squash!r} is not one of {', '.join(WHO)}")
-        cache = site.cache(parse_large_size(site.cache_size, ValueError))
-        if not site.cache_dir and not _is_writable(cache.directories[0]):
+        parsed, settings = VolumeUrl.parse(url), _settings(options)
+        if settings.consistency not in CONSISTENCY:
+            raise ValueError(f"consistency {settings.consistency!r} is not one of {', '.join(CONSISTENCY)}")
+        if settings.squash not in WHO:
+            raise ValueError(f"the setting squash {settings.squash!r} is not one of {', '.join(WHO)}")
+        cache = settings.cache(parse_large_size(settings.cache_size, ValueError))
+        if not settings.cache_dir and not _is_writable(cache.directories[0]):
             cache = replace(cache, limit_bytes=0)
         return Config(
             url=parsed,
             cache=cache,
             group=_group(options, cache.limit_bytes),
-            buffer_bytes=parse_large_size(site.buffer_size, ValueError),
-            store=site.store_limits(),
+            buffer_bytes=parse_large_size(settings.buffer_size, ValueError),
+            store=settings.store_limits(),
             prefetch=options.get("prefetch", True),
-            consistency=site.consistency,
-            node=site.prefer_node,
-            squash=Squash(site.squash),
-            access=_access(parsed, site, options),
-            keys=_keys(site, options),
+            consistency=settings.consistency,
+            node=settings.prefer_node,
+            squash=Squash(settings.squash),
+            access=_access(parsed, settings, options),
+            keys=_keys(settings, options),
             read_only=options.get("read_only", False),
             leases=options.get("leases", False),
-            admin=site.admin,
+            admin=settings.admin,
         )
 
 
 def _settings(options: Options) -> Settings:
-    """Read anew for each volume: a notebook changes its environment."""
-    given = {name: value for name, value in options.items() if name in DEFAULTS}
-    texts: dict[str, Any] = {name: value if isinstance(value, bool) else _text(value) for name, value in given.items()}
+    """Return the settings, overridden by `options`. They are reread each time, because a notebook may change its
+    environment.
+    """
+    overrides = {name: value for name, value in options.items() if name in DEFAULTS}
+    texts: dict[str, Any] = {name: value if isinstance(value, bool) else _text(value) for name, value in overrides.items()}
     return replace(read_settings(), **texts)
 
 
@@ -110,29 +115,33 @@ def _text(value: object) -> str:
 
 def _is_writable(directory: Path) -> bool:
     """Whether the directory, or its nearest existing ancestor, is writable. A container's user often has no home."""
-    nearest = next(one for one in (directory, *directory.parents) if os.path.exists(one))
+    nearest = next(path for path in (directory, *directory.parents) if os.path.exists(path))
     return os.access(nearest, os.W_OK | os.X_OK, effective_ids=True)
 
 
 def _group(options: Options, cache_bytes: int) -> GroupSettings | None:
-    """The cache group's settings, if any, with a weight of 0: processes come and go too often to own blocks."""
+    """Return the cache group's settings, if any. The weight is 0, because processes are too short-lived to own blocks."""
     name, is_encrypted = options.get("cache_group", ""), options.get("group_encryption", True)
     return GroupSettings.given(name, 0, "", _GROUP_TIMEOUT_S, cache_bytes, is_encrypted=is_encrypted) if name else None
 
 
-def _access(url: VolumeUrl, site: Settings, options: Options) -> ConnectionSecurity:
-    is_given = options.keys() & _TLS
-    files = ClientTlsFiles.given(site.tls_ca, site.tls_cert, site.tls_key) if is_given else site.tls_files(url.addresses)
-    token = TokenSource.of_file(Path(site.token_file)) if "token_file" in options else site.token()
+def _access(url: VolumeUrl, settings: Settings, options: Options) -> ConnectionSecurity:
+    has_tls_options = options.keys() & _TLS
+    files = (
+        ClientTlsFiles.given(settings.tls_ca, settings.tls_cert, settings.tls_key)
+        if has_tls_options
+        else settings.tls_files(url.addresses)
+    )
+    token = TokenSource.of_file(Path(settings.token_file)) if "token_file" in options else settings.token()
     if files is not None and token is not None:
         files = ClientTlsFiles(files.ca)
-    return ConnectionSecurity(None if files is None else files.context(), site.insecure, token)
+    return ConnectionSecurity(None if files is None else files.context(), settings.insecure, token)
 
 
-def _keys(site: Settings, options: Options) -> KeySource | None:
+def _keys(settings: Settings, options: Options) -> KeySource | None:
     file, command = options.get("key_file", ""), options.get("key_command", "")
     if not options.keys() & {"key_file", "key_command"}:
-        return site.key_source()
+        return settings.key_source()
     if bool(file) == bool(command):
         raise ValueError("give either key_file or key_command, and not an empty one")
     forbid_core_dumps()

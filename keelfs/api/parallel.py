@@ -13,14 +13,14 @@ T = TypeVar("T")
 
 async def for_each(items: Collection[T], job: Callable[[T], Awaitable[object]], width: int) -> None:
     """Run the job for all items, `width` at a time. The first error cancels the others."""
-    rest = iter(items)
+    remaining = iter(items)
     if len(items) == 1:
-        await job(next(rest))
+        await job(next(remaining))
         return
 
     async def work() -> None:
-        for item in rest:
+        for item in remaining:
             await job(item)
-            await asyncio.sleep(0)  # a job that finds everything in the caches does not let the session run
+            await asyncio.sleep(0)  # a job that only hits caches never yields, and would starve the session
 
     await run_together(work() for _ in range(min(width, len(items))))

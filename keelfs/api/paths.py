@@ -1,8 +1,10 @@
-"""What the kernel does for a mount: resolves paths, and checks the permissions that cached answers would bypass.
+"""Path resolution and permission checks, which the kernel would do for a mount.
 
-Paths follow path_resolution(7), with the volume's URL as the root. A `..` or a symbolic link that leaves the root is EXDEV, as
-with RESOLVE_BENEATH in openat2(2): through a mount it would lead to a file of another file system. The server checks changes.
-As in URLs, `DIRECTORY@NAME` is a snapshot unless that name exists.
+The server checks changes itself, but cached answers would bypass its checks.
+
+Paths follow path_resolution(7), with the volume's URL as the root. A `..` or a symbolic link that leaves the root fails with
+EXDEV, as with RESOLVE_BENEATH in openat2(2), because on a mount it would resolve to another file system. As in URLs,
+`DIRECTORY@NAME` is a snapshot unless that literal name exists.
 """
 
 from __future__ import annotations
@@ -34,17 +36,17 @@ T = TypeVar("T")
 PATH_MAX: Final = 4095
 DOTS: Final = (b".", b"..")
 _LINKS_MAX: Final = 40
-#: The process number of lookups that follow a race (keelfs/client/files/repeated_lookups.py).
-_SECOND_LOOK: Final = -1
-_LEAVES: Final = "the path leads out of the directory that the volume's URL names"
+#: The pseudo process ID of lookups that are retried after a race (keelfs/client/files/repeated_lookups.py).
+_RETRY_PID: Final = -1
+_OUTSIDE_ROOT: Final = "the path leads out of the directory that the volume's URL names"
 
 
 class ResolvedPath(NamedTuple):
-    """The last name of a path. The root is `.` in itself."""
+    """A path's last component, and its parent directory. The root is represented as `.` with itself as the parent."""
 
     parent: Attr
     name: bytes
-    attr: Attr | None  # None: it does not exist
+    attr: Attr | None  # None if the name does not exist
     needs_directory: bool  # the path ends with a slash
     way: list[bytes]  # the names from the root to `parent`
 
@@ -61,7 +63,7 @@ def is_directory(attr: Attr) -> bool:
 
 
 def encoded(path: AnyPath) -> bytes:
-    """A path or a link's target, checked as a system call would."""
+    """Encode a path or a link's target, and validate it as a system call would."""
     raw = os.fsencode(path)
     if 0 in raw:
         raise ValueError("embedded null byte")
@@ -81,22 +83,29 @@ class PathResolver:
         self.caller = caller or client.caller()
 
     async def place(self, path: AnyPath, *, follow: bool = False, creates: bool = False) -> ResolvedPath:
-        """Resolve a path. `follow`: also a symbolic link in the last name. `creates`: for an open that may create a file."""
-        files, raw = self.files, encoded(path)
-        above, way = [await result_of(files.attributes.getattr(files.root, None))], list[bytes]()
-        names, slash, links = _reversed_names(raw), raw.endswith(b"/"), 0
+        """Resolve a path whose last component need not exist.
+
+        With `follow`, a symbolic link in the last component is followed too. Set `creates` for an open that may create a file.
+        """
+        files = self.files
+        raw = encoded(path)
+        ancestors = [await result_of(files.attributes.getattr(files.root, None))]
+        traversed: list[bytes] = []
+        names = _reversed_names(raw)
+        trailing_slash = raw.endswith(b"/")
+        links = 0
         while True:
-            name, parent = names.pop(), above[-1]
+            name, parent = names.pop(), ancestors[-1]
             await self.require(parent, os.X_OK)
             if name == b"..":
-                if not way:
-                    raise FsError(errno.EXDEV, _LEAVES)
-                del above[-1], way[-1]
-            if creates and slash and not names and name not in DOTS:
+                if not traversed:
+                    raise FsError(errno.EXDEV, _OUTSIDE_ROOT)
+                del ancestors[-1], traversed[-1]
+            if creates and trailing_slash and not names and name not in DOTS:
                 raise FsError(errno.EISDIR)
-            attr = above[-1] if name in DOTS else await result_of(files.names.lookup(parent.ino, name, self.caller))
-            if attr is None and b"@" in name and await self._is_snapshot(parent, spelled := spelled_out(name)):
-                names += reversed(spelled)
+            attr = ancestors[-1] if name in DOTS else await result_of(files.names.lookup(parent.ino, name, self.caller))
+            if attr is None and b"@" in name and await self._is_snapshot(parent, expansion := spelled_out(name)):
+                names += reversed(expansion)
             elif attr is not None and stat.S_ISLNK(mode_of(attr)) and (names or follow):
                 links += 1
                 if links > _LINKS_MAX:
@@ -105,45 +114,47 @@ class PathResolver:
                     self.require_trusted(parent, attr, "symlinks")
                 target = await result_of(files.names.readlink(attr.ino))
                 if target.startswith(b"/"):
-                    raise FsError(errno.EXDEV, _LEAVES)
-                slash = slash or (not names and target.endswith(b"/"))
+                    raise FsError(errno.EXDEV, _OUTSIDE_ROOT)
+                trailing_slash = trailing_slash or (not names and target.endswith(b"/"))
                 names += _reversed_names(target)
             elif not names:
-                return ResolvedPath(parent, name, attr, slash, way)
+                return ResolvedPath(parent, name, attr, trailing_slash, traversed)
             elif name not in DOTS:
-                above.append(ResolvedPath(parent, name, attr, True, way).existing())
-                way.append(name)
+                ancestors.append(ResolvedPath(parent, name, attr, True, traversed).existing())
+                traversed.append(name)
 
     async def _is_snapshot(self, parent: Attr, names: tuple[bytes, ...]) -> bool:
-        """Whether the names for which `DIRECTORY@NAME` stands exist."""
+        """Return whether `names`, the expansion of `DIRECTORY@NAME`, resolves to a directory."""
         for name in names:
             try:
-                found = await result_of(self.files.names.lookup(parent.ino, name, self.caller))
+                attr = await result_of(self.files.names.lookup(parent.ino, name, self.caller))
             except FsError as error:
                 if error.errno != errno.EACCES:
                     raise
                 return False  # a file `a@b` can be created beside a private directory `a`
-            if found is None or not is_directory(found):
+            if attr is None or not is_directory(attr):
                 return False
-            parent = found
+            parent = attr
         return bool(names)
 
     async def find(self, path: AnyPath, *, follow: bool = True) -> Attr:
-        """The attributes of what exists at a path."""
+        """Return the attributes of a path, which must exist."""
         return (await self.place(path, follow=follow or os.fsencode(path).endswith(b"/"))).existing()
 
     async def way(self, path: AnyPath) -> list[Attr]:
-        """The attributes from the root down to what exists at a path, after following all symbolic links."""
-        place = await self.place(path, follow=True)
-        way = [await result_of(self.files.attributes.getattr(self.files.root, None))]
-        for name in place.way:
-            if (attr := await result_of(self.files.names.lookup(way[-1].ino, name, self.caller))) is None:
+        """Return the attributes of each component of an existing path, from the root down, following all symbolic links."""
+        resolved = await self.place(path, follow=True)
+        chain = [await result_of(self.files.attributes.getattr(self.files.root, None))]
+        for name in resolved.way:
+            if (attr := await result_of(self.files.names.lookup(chain[-1].ino, name, self.caller))) is None:
                 raise FsError(errno.ENOENT)
-            way.append(attr)
-        return way if place.name in DOTS else [*way, place.existing()]
+            chain.append(attr)
+        return chain if resolved.name in DOTS else [*chain, resolved.existing()]
 
     async def at(self, path: AnyPath, act: Callable[[Attr], Awaitable[T]], *, follow: bool = True) -> T:
-        """Act on what exists at a path. If another client replaces it meanwhile, act on its successor."""
+        """Call `act` with the attributes of a path. If another client has replaced the inode meanwhile, resolve it and retry
+        once.
+        """
         attr = await self.find(path, follow=follow)
         try:
             return await act(attr)
@@ -153,7 +164,10 @@ class PathResolver:
         return await act(await self.again().find(path, follow=follow))
 
     async def last_volume(self, names: list[bytes]) -> tuple[int, list[bytes]]:
-        """The root or the last junction on a path without symbolic links, and the names below it. They need not exist."""
+        """Return the inode of the last junction on a path, or else the root, and the names below it.
+
+        The path must not contain symbolic links, but need not exist.
+        """
         ino = top = self.files.root
         skipped = 0
         for depth, name in enumerate(names if self.files.volumes.junctions else (), 1):
@@ -164,19 +178,19 @@ class PathResolver:
         return top, names[skipped:]
 
     def again(self) -> PathResolver:
-        """A resolver for a second try: its lookups ask the server, which keeps what they find for some seconds."""
-        self.files.looks_again(_SECOND_LOOK)
-        return PathResolver(self.client, self.caller._replace(pid=_SECOND_LOOK))
+        """Return a resolver for a retry. Its lookups go to the server, which keeps the inodes found alive for a few seconds."""
+        self.files.looks_again(_RETRY_PID)
+        return PathResolver(self.client, self.caller._replace(pid=_RETRY_PID))
 
     async def free(self, path: AnyPath, *, directory: bool = False) -> ResolvedPath:
-        """The place for a new name."""
-        place = await self.place(path)
-        if place.attr is not None:
+        """Resolve a path that is about to be created. Raises EEXIST if it exists, or EROFS if the volume is read-only."""
+        resolved = await self.place(path)
+        if resolved.attr is not None:
             raise FsError(errno.EEXIST)
-        if place.needs_directory and not directory:
+        if resolved.needs_directory and not directory:
             raise FsError(errno.ENOENT)
         self.require_writable()
-        return place
+        return resolved
 
     def require_writable(self) -> None:
         if self.client.is_read_only:
@@ -187,15 +201,15 @@ class PathResolver:
         caller, fields = self.caller, attr.fields
         if caller.uid == 0:
             return
-        if attr.inode_flags & JUNCTION:  # from a listing, which opens no attached volume
+        if attr.inode_flags & JUNCTION:  # attributes from a listing are not those of the attached volume
             attr = await result_of(self.files.attributes.getattr(attr.ino, None))
             fields = attr.fields
         if caller.uid == fields.uid:
             granted = fields.mode >> 6
         elif not lacks_xattrs(attr) and (await self.files.volumes.reach(attr.ino))[1].files.acl:
             if not self.client.permitted.get(key := (attr.raw, caller, mask)):
-                async with self.files.using(attr.ino) as (home, ino):
-                    await home.meta.read(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=cred_of(caller))))
+                async with self.files.using(attr.ino) as (client, ino):
+                    await client.meta.read(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=cred_of(caller))))
                 self.client.permitted.put(key, True)
             return
         else:
@@ -204,7 +218,10 @@ class PathResolver:
             raise FsError(errno.EACCES)
 
     def require_trusted(self, parent: Attr, attr: Attr, kind: str) -> None:
-        """Refuse others' names in a directory like /tmp, as protected_symlinks and protected_regular in proc_sys_fs(5) do."""
+        """Raise EACCES for another user's file in a sticky directory such as /tmp.
+
+        This follows protected_symlinks and protected_regular in proc_sys_fs(5), as selected by `kind`.
+        """
         mode = mode_of(parent)
         if mode & stat.S_ISVTX and attr.fields.uid not in (self.caller.uid, parent.fields.uid):
             level = _protection(kind)

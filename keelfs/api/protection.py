@@ -1,7 +1,7 @@
-"""Gives permissions to the files and directories that the gateways, fsspec and imports copy or replace.
+"""Sets the permissions of the files and directories that the gateways, fsspec and imports copy or replace.
 
-core/inode/protection.py has the rules. These programs have no way to warn a user, so they log what they cannot keep.
-A *way* is the attributes of each name of a path, from the root down. Errors are FsError.
+The rules are in core/inode/protection.py. These programs cannot warn a user, so they log any protection that they cannot
+preserve. All functions raise FsError.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ def report(losses: Losses) -> None:
 
 
 class Origin(NamedTuple):
-    """What protects the source of a copy."""
+    """The protection of a copy's source: its own permissions, and those of the ancestors that restrict access to it."""
 
     own: Permissions
     barriers: list[Permissions]
     inherits: bool  # the copy starts with the permissions that its directory gives it, instead of `own`
-    settings: Sequence[Loss]  # which no copy has
+    settings: Sequence[Loss]  # the source's settings that no copy preserves
 
     def limits(self, with_own: bool) -> list[Permissions]:
         return [*self.barriers, self.own] if with_own else self.barriers
@@ -56,16 +56,25 @@ class Protector:
         return Permissions(attr.fields.uid, attr.fields.gid, mode_of(attr), *[await self._value(attr, name) for name in names])
 
     async def own_protection(self, directory: Attr) -> list[Loss]:
-        """What a directory would lose if it was removed and created again."""
+        """Return the protection that a directory would lose if it were removed and created again."""
         return protection.named_in(await self._value(directory, protection.ATTRIBUTE))
 
     async def deliberate_protection(self, parent: Attr, directory: Attr) -> list[Loss]:
-        """Like `own_protection`, but nothing for what a plain mkdir creates, by any user whose umask keeps nobody out."""
+        """Like `own_protection`, but return nothing if any user's plain mkdir with a permissive umask gives these
+        permissions.
+        """
         losses = await self.own_protection(directory)
         if not losses or set(losses) & set(protection.SETTINGS):
             return losses
-        own, above = await self.permissions(directory), await self.permissions(parent)
-        return [] if own == above.inherited(own.uid, own.gid, stat.S_IFDIR | 0o777, protection.UMASK & ~own.mode) else losses
+        permissions, parent_permissions = await self.permissions(directory), await self.permissions(parent)
+        return (
+            []
+            if permissions
+            == parent_permissions.inherited(
+                permissions.uid, permissions.gid, stat.S_IFDIR | 0o777, protection.UMASK & ~permissions.mode
+            )
+            else losses
+        )
 
     async def _value(self, attr: Attr, name: bytes) -> bytes:
         with ignoring(errno.ENODATA, errno.EOPNOTSUPP):
@@ -73,78 +82,94 @@ class Protector:
         return b""
 
     async def origin(self, way: Sequence[Attr], target: Sequence[Attr], writer: Protector) -> Origin:
-        """Describe the end of `way`, which `writer` copies into the directory at the end of `target`."""
+        """Describe the protection of a source that `writer` copies into a target directory.
+
+        `way` and `target` hold the attributes along the two paths, from the root down (see `PathResolver.way`).
+        """
         common = {attr.ino for attr in way[:-1]} & {attr.ino for attr in target} if writer._files is self._files else set()
-        left = {await self.permissions(attr) for attr in way[:-1] if attr.ino not in common}
-        entered = {await writer.permissions(attr) for attr in target if attr.ino not in common}
+        source_ancestors = {await self.permissions(attr) for attr in way[:-1] if attr.ino not in common}
+        target_ancestors = {await writer.permissions(attr) for attr in target if attr.ino not in common}
         own, parent = await self.permissions(way[-1]), await self.permissions(way[-2:][0])
         # An ordinary source takes on the group and the ACL of a team's directory, as it would with cp.
-        passed_on = _passed_on(await writer.permissions(target[-1]))
+        inheritable = _inheritable(await writer.permissions(target[-1]))
         is_ordinary = not (own.access or own.default or parent.default) and own.mode & 0o044 == 0o044
-        inherits = is_ordinary and passed_on not in ((None, b""), _passed_on(parent))
-        inherits |= not writer._files.client_at(target[-1].ino).meta.terms.read_write  # it cannot change attributes
+        inherits = is_ordinary and inheritable not in ((None, b""), _inheritable(parent))
+        # The writer cannot change attributes.
+        inherits |= not writer._files.client_at(target[-1].ino).meta.terms.read_write
         losses = await self.own_protection(way[-1]) if is_directory(way[-1]) else []
         settings = [loss for loss in losses if loss in protection.SETTINGS]
-        return Origin(own, protection.barriers_left(sorted(left), sorted(entered), writer._caller.uid), inherits, settings)
+        return Origin(
+            own,
+            protection.barriers_left(sorted(source_ancestors), sorted(target_ancestors), writer._caller.uid),
+            inherits,
+            settings,
+        )
 
     async def copy_directory(self, origin: Origin, parent: Attr, name: bytes, umask: int) -> Attr:
-        """Create an empty copy of a directory. Its owner can always fill it."""
-        above, caller = await self.permissions(parent), self._caller
-        fresh = above.inherited(caller.uid, caller.gid, stat.S_IFDIR | 0o777, umask)
-        wanted = self._settable(fresh if origin.inherits else origin.own, fresh, parent)
-        wanted = wanted.copied_by(caller.uid, origin.limits(origin.inherits))
-        wanted = wanted.with_entries(acl.with_mode(wanted.entries(), wanted.mode | stat.S_IRWXU))
-        is_enough = above.inherited(caller.uid, caller.gid, wanted.mode, 0) == wanted
-        made = await shielded(
-            self._files.names.mkdir(parent.ino, name, wanted.mode & 0o1777 if is_enough else 0o700, 0, caller)
+        """Create an empty copy of a directory. Its owner always gets full access, in order to fill it."""
+        parent_permissions, caller = await self.permissions(parent), self._caller
+        initial = parent_permissions.inherited(caller.uid, caller.gid, stat.S_IFDIR | 0o777, umask)
+        target = self._settable(initial if origin.inherits else origin.own, initial, parent)
+        target = target.copied_by(caller.uid, origin.limits(origin.inherits))
+        target = target.with_entries(acl.with_mode(target.entries(), target.mode | stat.S_IRWXU))
+        mkdir_suffices = parent_permissions.inherited(caller.uid, caller.gid, target.mode, 0) == target
+        directory = await shielded(
+            self._files.names.mkdir(parent.ino, name, target.mode & 0o1777 if mkdir_suffices else 0o700, 0, caller)
         )
-        await self._change(made, await self.permissions(made), wanted)
-        report(Losses().add([*origin.own.lost_in(wanted, Loss.PERMISSIONS), *origin.settings], name))
-        return made
+        await self._change(directory, await self.permissions(directory), target)
+        report(Losses().add([*origin.own.lost_in(target, Loss.PERMISSIONS), *origin.settings], name))
+        return directory
 
     async def protect_file(self, ino: int, parent: Attr, name: bytes, old: Attr | None, origins: Sequence[Origin] = ()) -> None:
-        """Set the permissions of a file that has no name yet. It will replace `old`, and has the data of `origins`."""
+        """Set the permissions of an unnamed file that will replace `old`, and whose data comes from `origins`."""
         replaced = await self.permissions(old) if old is not None and stat.S_ISREG(mode_of(old)) else None
         if replaced is None and not origins:
             return
         attr = await result_of(self._files.attributes.getattr(ino, None))
-        fresh = await self.permissions(attr)
-        model = replaced or (fresh if origins[0].inherits else origins[0].own)
-        limits = [limit for origin in origins for limit in origin.limits(model is not origin.own)]
+        initial = await self.permissions(attr)
+        template = replaced or (initial if origins[0].inherits else origins[0].own)
+        limits = [limit for origin in origins for limit in origin.limits(template is not origin.own)]
         if replaced and mode_of(parent) & stat.S_ISVTX and replaced.uid not in (self._caller.uid, parent.fields.uid):
-            wanted = fresh.behind([replaced, *limits])  # in a directory like /tmp, anybody may have planted the old file
+            target = initial.behind([replaced, *limits])  # in a directory like /tmp, anybody may have planted the old file
         else:
-            wanted = self._settable(model._replace(mode=model.mode & ~0o7000), fresh, attr)
-            wanted = wanted.copied_by(fresh.uid, [*dict.fromkeys(limits)])
-        await self._change(attr, fresh, wanted)
-        report(Losses().add(model.lost_in(wanted), name))
+            target = self._settable(template._replace(mode=template.mode & ~0o7000), initial, attr)
+            target = target.copied_by(initial.uid, [*dict.fromkeys(limits)])
+        await self._change(attr, initial, target)
+        report(Losses().add(template.lost_in(target), name))
 
-    def _settable(self, model: Permissions, fresh: Permissions, place: Attr) -> Permissions:
-        """As much of `model` as the caller may give to a new inode."""
+    def _settable(self, template: Permissions, initial: Permissions, attr: Attr) -> Permissions:
+        """Return the permissions closest to `template` that the caller may set on a new inode."""
         caller = self._caller
-        if not self._files.client_at(place.ino).files.acl:
-            model = model.without_acls()
+        if not self._files.client_at(attr.ino).files.acl:
+            template = template.without_acls()
         if caller.uid == 0:
-            return model
-        if model[1:] == fresh[1:]:
-            return fresh
+            return template
+        if template[1:] == initial[1:]:
+            return initial
         # A chmod by somebody outside the group clears the setgid bit.
-        may_keep = model.gid in (caller.gid, *caller.groups) or (model.gid == fresh.gid and not model.mode & stat.S_ISGID)
-        return model.owned_by(fresh.uid, model.gid if may_keep else caller.gid)
+        may_keep = template.gid in (caller.gid, *caller.groups) or (
+            template.gid == initial.gid and not template.mode & stat.S_ISGID
+        )
+        return template.owned_by(initial.uid, template.gid if may_keep else caller.gid)
 
-    async def _change(self, attr: Attr, now: Permissions, wanted: Permissions) -> None:
-        """Change the permissions of a private inode. The owners come first, because an ACL or a mode opens it."""
+    async def _change(self, attr: Attr, current: Permissions, target: Permissions) -> None:
+        """Change the permissions of a private inode. Set the owners first, so that the ACL and mode never apply to the old
+        ones.
+        """
         attributes, caller = self._files.attributes, self._caller
-        if now[:2] != wanted[:2]:
-            owners = NO_CHANGES._replace(valid=FATTR_UID | FATTR_GID, uid=wanted.uid, gid=wanted.gid)
+        if current[:2] != target[:2]:
+            owners = NO_CHANGES._replace(valid=FATTR_UID | FATTR_GID, uid=target.uid, gid=target.gid)
             await shielded(attributes.setattr(attr.ino, owners, None, caller))
-        for name, before, value in ((acl.DEFAULT, now.default, wanted.default), (acl.ACCESS, now.access, wanted.access)):
+        for name, before, value in (
+            (acl.DEFAULT, current.default, target.default),
+            (acl.ACCESS, current.access, target.access),
+        ):
             if value != before:
                 await shielded(attributes.setxattr(attr.ino, name, value or acl.encode(()), 0, caller))
-        if now.mode != wanted.mode:
-            mode = NO_CHANGES._replace(valid=FATTR_MODE, mode=wanted.mode & 0o7777)
+        if current.mode != target.mode:
+            mode = NO_CHANGES._replace(valid=FATTR_MODE, mode=target.mode & 0o7777)
             await shielded(attributes.setattr(attr.ino, mode, None, caller))
 
 
-def _passed_on(directory: Permissions) -> tuple[int | None, bytes]:
+def _inheritable(directory: Permissions) -> tuple[int | None, bytes]:
     return directory.gid if directory.mode & stat.S_ISGID else None, directory.default

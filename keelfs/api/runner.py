@@ -34,7 +34,7 @@ P = ParamSpec("P")
 
 _PAUSE_S: Final = 10.0  # the longest that a fork and the loop wait for each other
 _EXIT_S: Final = 60.0  # the longest that an exit waits to store the data of files that were left open
-_COPIERS_MAX: Final = 16  # more would only wait for the memory
+_COPIERS_MAX: Final = 16  # more threads would be limited by memory bandwidth
 
 _log = get_logger(__name__)
 _thread_state: Final = threading.local()
@@ -63,7 +63,10 @@ def _as_own_thread(function: Callable[..., T], *arguments: Any) -> T:
 
 
 def may_wait() -> bool:
-    """Whether this thread may block; not if the client needs it. The garbage collector can close a file in any thread."""
+    """Return whether this thread may block on the client, which the client's own threads must not.
+
+    This matters because the garbage collector can close a file in any thread.
+    """
     return not getattr(_thread_state, "is_own", False) and not in_worker()
 
 
@@ -89,7 +92,7 @@ class _Call(Generic[T]):
     async def _run(self) -> None:
         try:
             self._result = await self._work()
-        except asyncio.CancelledError:  # nobody reads this if the caller has cancelled
+        except asyncio.CancelledError:  # if the caller itself has cancelled, it never sees this error
             self._error = OSError(errno.ECANCELED, "The volume was closed during the call")
         except Exception as error:
             self._error = error
@@ -107,11 +110,11 @@ class _Call(Generic[T]):
                 raise self._error
             return self._result
         finally:
-            self._error = None  # its traceback refers to this object
+            self._error = None  # break the reference cycle through the traceback
 
 
 class Runner:
-    """The event loop in which the API's clients run. `runner()` returns the one of this process."""
+    """The thread and event loop on which the API's clients run. `runner()` returns this process's instance."""
 
     def __init__(self) -> None:
         log_as_library()
@@ -121,8 +124,8 @@ class Runner:
         self.tasks = tasks.BackgroundTasks()
         self.copiers = Workers("copy", min(len(os.sched_getaffinity(0)), _COPIERS_MAX))
         self._is_exiting = False
-        self._deadline_s: float | None = None  # of all calls, while `finish` runs
-        self._paused: dict[int, threading.Event] = {}  # by the thread that forks
+        self._deadline_s: float | None = None  # applies to all calls while `finish` runs
+        self._paused: dict[int, threading.Event] = {}  # by the ID of the forking thread
         self._selector = selectors.DefaultSelector()
         self._loop = _Loop(self._selector)
         self._loop.set_exception_handler(_log_failure)
@@ -136,7 +139,7 @@ class Runner:
 
     def call(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` on the loop and wait for it. Ctrl-C cancels it."""
-        self._end_daemon()
+        self._exit_daemon_thread()
         if threading.get_ident() == self._thread.ident or sys.is_finalizing():
             raise OSError(errno.EDEADLK, "A volume cannot be used in its own thread, or while Python shuts down")
         done = threading.Lock()
@@ -149,7 +152,7 @@ class Runner:
         except BaseException:
             self._loop.call_soon_threadsafe(call.cancel)
             raise
-        self._end_daemon()
+        self._exit_daemon_thread()
         return call.outcome()
 
     async def run(self, work: Callable[[], Awaitable[T]]) -> T:
@@ -173,11 +176,15 @@ class Runner:
             self._loop.call_soon_threadsafe(_Call(functools.partial(_logged, work), lambda: None).start, self)
 
     def run_delaying_forks(self, work: Awaitable[T]) -> asyncio.Future[T]:
-        """Run `work` as a task that a fork waits for. It may import modules, whose locks would stay taken in the child."""
+        """Run `work` as a task that a fork waits for. It may import modules, whose import locks would stay held in
+        the child.
+        """
         return self._connecting.add(asyncio.ensure_future(work))
 
     def track(self, file: IO[Any], volume: object) -> None:
-        """Remember a file for `flush`. Its next layer is kept alive, or the garbage collector would close that one first."""
+        """Register a file for `flush`. Keep its underlying layer alive, so that the garbage collector cannot close
+        that first.
+        """
         self._writers[file] = volume, getattr(file, "buffer", None) or getattr(file, "raw", None)
 
     def flush(self, volume: object = None) -> None:
@@ -185,15 +192,15 @@ class Runner:
         files = [file for reference in self._writers.keyrefs() if (file := reference()) is not None and _is_open(file)]
         files = [file for file in files if volume in (None, self._writers[file][0])]
         if files:  # fsspec and programs add text layers, which have buffers of their own
-            files += [one for one in gc.get_referrers(*files) if isinstance(one, io.TextIOWrapper)]
+            files += [referrer for referrer in gc.get_referrers(*files) if isinstance(referrer, io.TextIOWrapper)]
         with contextlib.ExitStack() as stack:
             for file in files:
                 stack.callback(_flush, file)
 
     # exit
 
-    def _end_daemon(self) -> None:
-        # The main thread is a daemon if one has forked this process, as a pool does to replace its workers.
+    def _exit_daemon_thread(self) -> None:
+        # The main thread is a daemon if a daemon thread has forked this process, as in a pool that replaces its workers.
         if self._is_exiting and (thread := threading.current_thread()).daemon and thread is not threading.main_thread():
             raise SystemExit
 
@@ -210,13 +217,14 @@ class Runner:
             self._deadline_s = None
 
     async def _close_all(self) -> None:
-        await asyncio.gather(*(_logged(one.aclose) for one in list(self.owned)))
+        await asyncio.gather(*(_logged(resource.aclose) for resource in list(self.owned)))
 
     # fork
 
     def pause(self) -> None:
         if may_wait():
-            paused, resume = threading.Event(), self._paused.setdefault(threading.get_ident(), threading.Event())
+            paused = threading.Event()
+            resume = self._paused.setdefault(threading.get_ident(), threading.Event())
             self.start(functools.partial(self._pause, paused, resume))
             paused.wait(_PAUSE_S)
 
@@ -231,12 +239,13 @@ class Runner:
             resume.set()
 
     def abandon(self) -> None:
-        """Disown the runner in a forked child. Its descriptors stay taken, so that old objects refer to no new file."""
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # finalizers would act for the parent, even at exit
-        nothing = os.open(os.devnull, os.O_RDWR)
+        """Disown the runner in a forked child. Redirect its descriptors to /dev/null, so that their numbers are not reused."""
+        # Leak the runner. Otherwise its finalizers would act on the parent's behalf, even at exit.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
+        null_fd = os.open(os.devnull, os.O_RDWR)
         for fd in list(self._selector.get_map()):
-            os.dup2(nothing, cast("int", fd), inheritable=False)
-        os.close(nothing)
+            os.dup2(null_fd, cast("int", fd), inheritable=False)
+        os.close(null_fd)
 
 
 def _is_open(file: IO[Any]) -> bool:
@@ -273,7 +282,7 @@ _has_frozen = False  # this is a forked child, whose garbage collector ignores t
 
 
 def runner() -> Runner:
-    """The runner of this process, started at its first use."""
+    """Return this process's runner, starting it if necessary."""
     global _runner
     if _runner is None:
         with _starting:
@@ -291,29 +300,34 @@ def finish() -> None:
         gc.unfreeze()  # the interpreter's last collection flushes the local files that the program has left open
 
 
-def _finish_with_worker(started: Runner) -> None:
-    """Make a multiprocessing worker, which runs no exit handlers, end its sessions. Otherwise others wait for its lease."""
-    if (util := sys.modules.get("multiprocessing.util")) is None or not started.is_current:
+def _finish_with_worker(instance: Runner) -> None:
+    """Close the sessions when a multiprocessing worker exits, which runs no exit handlers.
+
+    Otherwise other clients would have to wait for its lease to expire.
+    """
+    if (util := sys.modules.get("multiprocessing.util")) is None or not instance.is_current:
         return
     if sys.modules["multiprocessing"].parent_process() is not None:
         util.Finalize(None, _finish_after_threads, exitpriority=-100)
     else:  # the child of a fork server imports the program before it becomes a worker
-        util.register_after_fork(started, _finish_with_worker)
+        util.register_after_fork(instance, _finish_with_worker)
 
 
 def _finish_after_threads() -> None:
     """Call `finish` after all other threads. Python 3.11 runs a worker's finalizers before it waits for them."""
 
-    def others() -> list[threading.Thread]:
-        own = threading.current_thread(), threading.main_thread()
-        return [thread for thread in threading.enumerate() if thread.is_alive() and not thread.daemon and thread not in own]
+    def other_threads() -> list[threading.Thread]:
+        excluded = threading.current_thread(), threading.main_thread()
+        return [
+            thread for thread in threading.enumerate() if thread.is_alive() and not thread.daemon and thread not in excluded
+        ]
 
     def wait_and_finish() -> None:
-        while running := others():
+        while running := other_threads():
             running[0].join()
         finish()
 
-    if others():
+    if other_threads():
         threading.Thread(target=wait_and_finish, name="keelfs-exit", daemon=False).start()
     else:
         finish()
@@ -321,11 +335,13 @@ def _finish_after_threads() -> None:
 
 def _in_child() -> None:
     global _runner, _starting, _has_frozen
-    parents, _runner, _starting = _runner, None, threading.Lock()
-    if parents is not None:
+    parent_runner = _runner
+    _runner = None
+    _starting = threading.Lock()
+    if parent_runner is not None:
         gc.freeze()  # a finalizer of the parent's garbage, such as gRPC's, may wait forever for a thread that the child lacks
         _has_frozen = True
-        parents.abandon()
+        parent_runner.abandon()
 
 
 os.register_at_fork(
@@ -346,7 +362,7 @@ def on_loop(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutin
 
 
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
-    """The blocking form of an async method, for a class that keeps the async object in `_inner`."""
+    """Wrap an async method as a blocking one, for a class that keeps the async object in `_inner`."""
 
     @functools.wraps(method)
     def call(self: Any, /, *arguments: P.args, **options: P.kwargs) -> T:

@@ -1,6 +1,6 @@
 """The blocking form of the Python API."""
 
-# ruff: noqa: SLF001  # the two classes share their steps
+# ruff: noqa: SLF001  # Volume uses private methods of AsyncVolume
 
 from __future__ import annotations
 
@@ -41,14 +41,20 @@ class Volume:
     """
 
     def __init__(self, url: str, **options: Unpack[Options]) -> None:
-        """Connect to keel://host[:port][,host...]/volume[/directory]. Raises OSError if that fails, and ValueError for a wrong
-        URL, option or setting."""
+        """Connect to keel://host[:port][,host...]/volume[/directory].
+
+        Raises OSError if the connection fails, ValueError for an invalid URL, option value or setting, and TypeError for an
+        unknown option.
+        """
         self._inner = AsyncVolume(url, **options)
         runner().call(self._inner.connect)
 
     @classmethod
     def containing(cls, url: str, **options: Unpack[Options]) -> Self:
-        """The volume at the top of the grant that covers `url`, which may name a file or nothing yet. See `path_of`."""
+        """Return a volume object rooted at the directory of the grant that covers `url`.
+
+        `url` may name a file, and need not exist. `path_of(url)` gives its path in the returned volume.
+        """
         inner = AsyncVolume(url, **options)
         runner().call(inner._move_to_top_of_grant)
         runner().call(inner.connect)
@@ -66,7 +72,7 @@ class Volume:
         return self._inner.url
 
     def path_of(self, url: str) -> str | None:
-        """The path that a URL has here. None if it is outside."""
+        """Convert a URL to a path in this volume object. Return None if the URL is outside its directory."""
         return self._inner.path_of(url)
 
     def close(self) -> None:
@@ -139,8 +145,11 @@ class Volume:
         *,
         permissions: int = 0o666,
     ) -> Any:
-        """Open a file, as the built-in `open` does. `permissions`: of a new file, before the umask. With `buffering=0` the
-        result is a RawFile, which also reads and writes at offsets."""
+        """Open a file, as the built-in `open` does.
+
+        A new file gets `permissions`, minus the umask. With `buffering=0` the result is a RawFile, which can also read and
+        write at offsets.
+        """
         flags_of(mode)
         check_layers(mode, buffering, encoding, errors, newline)
         binary = mode if "b" in mode else mode.replace("t", "") + "b"
@@ -151,11 +160,14 @@ class Volume:
         return file
 
     def open_unnamed(self, directory: AnyPath = "/", *, permissions: int = 0o666) -> RawFile:
-        """Create a file without a name, as O_TMPFILE does. Its `publish` gives it one; otherwise it ends with its close."""
+        """Create an unnamed file, as O_TMPFILE does. It is deleted on close, unless `publish` has given it a name."""
         return RawFile(runner().call(partial(self._inner.open_unnamed, directory, permissions=permissions)), "rb+")
 
     def write_bytes(self, path: AnyPath, data: Buffer, *, exclusive: bool = False) -> int:
-        """Create or overwrite a file. With `exclusive`, an existing one is FileExistsError. Returns the number of bytes."""
+        """Create or overwrite a file, and return the number of bytes written.
+
+        With `exclusive`, raise FileExistsError if the file exists.
+        """
         with Lent.of_data(data) as content:
             return runner().call(partial(self._inner._write, path, content, exclusive))
 
@@ -164,13 +176,19 @@ class Volume:
     @overload
     def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool) -> list[bytes | OSError]: ...
     def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool = False) -> list[Any]:
-        """Read each (path, start, stop) as `read_bytes` does, in parallel; each file is opened once. With `return_exceptions`,
-        an OSError takes the place of a result."""
+        """Read each (path, start, stop) as `read_bytes` does, and return the results in the same order.
+
+        The reads run in parallel, and each file is opened once. With `return_exceptions`, a failed read's OSError is returned
+        in its place instead of being raised.
+        """
         return runner().call(partial(self._inner.read_ranges, list(ranges), return_exceptions=return_exceptions))
 
     def walk(self, top: AnyPath = "/") -> Iterator[Level]:
-        """Yield (dirpath, dirnames, filenames) for each directory, from the top down. Remove names from `dirnames` to skip
-        them. Symbolic links count as files. Errors are raised, but a directory that was removed meanwhile is left out."""
+        """Yield (dirpath, dirnames, filenames) for each directory, top-down, as os.walk does.
+
+        Remove names from `dirnames` to skip them. Symbolic links count as files. Errors are raised, except that a directory
+        that is removed during the walk is skipped.
+        """
         pending: list[str] = []
         level: Level | None = runner().call(partial(self._inner._level, os.fsdecode(top)))
         while level is not None:
@@ -178,7 +196,7 @@ class Volume:
             level = runner().call(partial(self._inner._next_level, level, pending))
 
     def run(self, work: Callable[[Client], Awaitable[T]]) -> T:
-        """Run a coroutine function with the client's parts, on their loop. For KeelFS's own tools: it is not a stable API."""
+        """Run `work(client)` on the client's event loop. This is for KeelFS's own tools, and is not a stable API."""
         return runner().call(partial(self._inner.run, work))
 
     read_bytes = blocking(AsyncVolume.read_bytes)

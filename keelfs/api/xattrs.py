@@ -59,7 +59,7 @@ async def remove(paths: PathResolver, attr: Attr, attribute: AnyPath) -> None:
 async def _changeable(paths: PathResolver, attr: Attr, attribute: AnyPath) -> bytes:
     name = name_of(attribute)
     paths.require_writable()
-    if not name.startswith((*_PUBLIC, b"user.")):  # the server checks these, and knows no others
+    if not name.startswith((*_PUBLIC, b"user.")):  # the server checks permissions only for these namespaces
         await paths.require(attr, os.W_OK)
     return name
 
@@ -71,7 +71,7 @@ async def put(paths: PathResolver, attr: Attr, attribute: AnyPath, value: bytes,
         raise FsError(errno.E2BIG)
     name = await _changeable(paths, attr, attribute)
     if name == acl.DEFAULT and value in (b"", acl.encode(())) and stat.S_ISREG(mode_of(attr)):
-        return  # Linux lets anybody remove what a file cannot have
+        return  # a file has no default ACL, and Linux lets any user remove it as a no-op
     await shielded(paths.files.attributes.setxattr(attr.ino, name, bytes(value), flags, paths.caller))
 
 
@@ -82,37 +82,41 @@ def acl_name(default: bool) -> bytes:
 async def acl_text(paths: PathResolver, attr: Attr, *, default: bool) -> str:
     with ignoring(errno.ENODATA):
         return ",".join(map(_text, acl.decode(await get(paths, attr, acl_name(default)))))
-    mode, shifts = stat.S_IMODE(mode_of(attr)), {acl.USER_OBJ: 6, acl.GROUP_OBJ: 3, acl.OTHER: 0}
+    mode = stat.S_IMODE(mode_of(attr))
+    shifts = {acl.USER_OBJ: 6, acl.GROUP_OBJ: 3, acl.OTHER: 0}
     entries = () if default else tuple(acl.AclEntry(tag, mode >> shift & 7) for tag, shift in shifts.items())
     return ",".join(map(_text, entries))
 
 
 def _text(entry: acl.AclEntry) -> str:
-    who = entry.id if entry.tag in (acl.USER, acl.GROUP) else ""
-    return f"{_KINDS[entry.tag]}:{who}:{''.join(letter if entry.perm & bit else '-' for letter, bit in _BITS.items())}"
+    qualifier = entry.id if entry.tag in (acl.USER, acl.GROUP) else ""
+    return f"{_KINDS[entry.tag]}:{qualifier}:{''.join(letter if entry.perm & bit else '-' for letter, bit in _BITS.items())}"
 
 
 def acl_value(text: str) -> bytes:
     """Encode an ACL's text as `setfacl --set` does: later entries win, and a missing mask is computed. Raises ValueError."""
-    entries = {(one.tag, one.id): one for one in map(_entry, text.replace(",", " ").split())}.values()
-    tags, found = {one.tag for one in entries}, list(entries)
+    entries = {(entry.tag, entry.id): entry for entry in map(_entry, text.replace(",", " ").split())}.values()
+    tags = {entry.tag for entry in entries}
+    all_entries = list(entries)
     if tags & {acl.USER, acl.GROUP} and acl.MASK not in tags:
-        masked = (one.perm for one in entries if one.tag not in (acl.USER_OBJ, acl.OTHER))
-        found.append(acl.AclEntry(acl.MASK, reduce(or_, masked)))
-    return acl.encode(tuple(sorted(found, key=lambda one: (one.tag, one.id))))
+        masked = (entry.perm for entry in entries if entry.tag not in (acl.USER_OBJ, acl.OTHER))
+        all_entries.append(acl.AclEntry(acl.MASK, reduce(or_, masked)))
+    return acl.encode(tuple(sorted(all_entries, key=lambda entry: (entry.tag, entry.id))))
 
 
 def _entry(text: str) -> acl.AclEntry:
     try:
-        kind, who, letters = text.split(":")
+        kind, qualifier, letters = text.split(":")
         [tags] = [tags for name, tags in _TAGS.items() if kind in (name, name[0])]
         perm = sum({_BITS[letter] for letter in letters.replace("-", "")})
-        return acl.AclEntry(tags[1], perm, _number(who, tags[1])) if who else acl.AclEntry(tags[0], perm)
+        return acl.AclEntry(tags[1], perm, _number(qualifier, tags[1])) if qualifier else acl.AclEntry(tags[0], perm)
     except (ValueError, LookupError):
-        raise ValueError(f"{text!r} is not an entry of an ACL, or names nobody; write for example user:1000:rw-") from None
+        raise ValueError(
+            f"{text!r} is not an entry of an ACL, or names an unknown user or group; write for example user:1000:rw-"
+        ) from None
 
 
-def _number(who: str, tag: int) -> int:
-    if who.isdigit() and int(who) < 2**32 - 1:
-        return int(who)
-    return pwd.getpwnam(who).pw_uid if tag == acl.USER else grp.getgrnam(who).gr_gid
+def _number(qualifier: str, tag: int) -> int:
+    if qualifier.isdigit() and int(qualifier) < 2**32 - 1:
+        return int(qualifier)
+    return pwd.getpwnam(qualifier).pw_uid if tag == acl.USER else grp.getgrnam(qualifier).gr_gid

@@ -1,1 +1,1 @@
-"""What every layer may use: errors, logging, clocks, tasks. Nothing here knows what a volume is."""
+"""Utilities for all layers: errors, logging, clocks and tasks. Nothing here depends on file system concepts."""

@@ -19,7 +19,7 @@ from typing import Final
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 
-#: Starts another Python. It imports nothing from the working directory, and ignores PYTHONPATH if this process does.
+#: The command for a child Python, which imports nothing from the working directory, and ignores PYTHONPATH if this one does.
 PYTHON: Final = (sys.executable, "-I" if sys.flags.isolated else "-P")
 READY: Final = b"ready\n"
 _FLAGS: Final = ("-d", "--background")
@@ -27,19 +27,19 @@ _MESSAGE_MAX: Final = 64 << 10
 
 
 class ReadyPipe:
-    """The child's end of the pipe. Without a pipe, both calls only notify systemd, if systemd started this process."""
+    """The child's end of the pipe. With a negative `fd` there is no pipe, and readiness is reported only to systemd."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
     def tell(self, remarks: Sequence[str] = ()) -> None:
-        """Report that the command is ready. The parent prints the remarks, which nobody would see in the child's log."""
+        """Report that the command is ready. The parent prints `remarks`, which the user would miss in the child's log."""
         self._write(READY + "\n".join(remarks).encode("utf-8", "replace"))
-        tell_ready()
+        notify_ready()
 
-    def fail(self, why: str) -> None:
+    def fail(self, reason: str) -> None:
         """Report that the command failed."""
-        self._write(why.encode("utf-8", "surrogateescape"))
+        self._write(reason.encode("utf-8", "surrogateescape"))
 
     def close(self) -> None:
         """Close the pipe in a forked process, which leaves the report to the parent."""
@@ -53,14 +53,14 @@ class ReadyPipe:
             self._fd = -1
 
 
-def tell_ready() -> None:
-    """Tell systemd that this process serves, for units of Type=notify (sd_notify(3)). Raises nothing: who started it
-    finds out by its own timeout."""
-    tell_systemd(os.environ.pop("NOTIFY_SOCKET", ""), "READY=1")  # children do not inherit it: they are not the service
+def notify_ready() -> None:
+    """Report readiness to systemd, for units of Type=notify (sd_notify(3)). Errors are ignored: systemd then times out."""
+    # Remove the variable, so that child processes cannot report on behalf of the service.
+    notify_systemd(os.environ.pop("NOTIFY_SOCKET", ""), "READY=1")
 
 
-def tell_systemd(path: str, message: str) -> None:
-    """Send a message of sd_notify(3), if there is a socket."""
+def notify_systemd(path: str, message: str) -> None:
+    """Send an sd_notify(3) message to the socket at `path`, unless `path` is empty."""
     if not path:
         return
     address = "\0" + path[1:] if path.startswith("@") else path
@@ -69,9 +69,9 @@ def tell_systemd(path: str, message: str) -> None:
 
 
 def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | None] | None = None) -> subprocess.Popen[bytes]:
-    """Start `keelfs ARGUMENTS` in its own session; returns when it is ready. Raises ClientError with its reason.
+    """Start `keelfs ARGUMENTS` in its own session, and wait until it is ready. Raises ClientError with the child's error.
 
-    `env`: variables to set in addition to this process's environment; None unsets one.
+    `env` is added to this process's environment. A value of None unsets a variable.
     """
     with failing_as(f"cannot write the log file {log}"):
         output = open(log, "ab") if log is not None else None  # noqa: SIM115 - inherited by the child
@@ -107,7 +107,7 @@ def start_in_background(arguments: Sequence[str], log: Path, env: Mapping[str, s
     """Start the same command without its background flag; returns the process ID."""
     with failing_as(f"cannot create {log.parent}"):
         log.parent.mkdir(0o755, parents=True, exist_ok=True)
-    kept = [argument for argument in arguments if argument not in _FLAGS]
-    child = spawn(kept, log, env)
-    child.returncode = 0  # it lives on by itself; keeps Popen's destructor from warning
+    child_arguments = [argument for argument in arguments if argument not in _FLAGS]
+    child = spawn(child_arguments, log, env)
+    child.returncode = 0  # the child outlives this process, so silence the warning of Popen's destructor
     return child.pid

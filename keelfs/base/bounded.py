@@ -1,6 +1,6 @@
 """Maps that hold a limited number of entries.
 
-FUSE requests use them, and cachetools is too slow for that. Nanoseconds a call, on Python 3.11 with 1,024 entries:
+FUSE requests use them, and cachetools is too slow for that. Nanoseconds per call, on Python 3.11 with 1,024 entries:
 
                             get   put
     BoundedMap               55   310
@@ -19,9 +19,10 @@ V = TypeVar("V")
 
 
 class BoundedMap(OrderedDict[K, V]):
-    """Keeps the `limit` entries that were `put` last, oldest first. Reading an entry does not renew it.
+    """A map of the `limit` most recently written entries, oldest first. Reads do not affect the order.
 
-    Add entries only with `put`: an assignment ignores the limit."""
+    Add entries only with `put`, because item assignment ignores the limit.
+    """
 
     def __init__(self, limit: int) -> None:
         super().__init__()
@@ -35,7 +36,7 @@ class BoundedMap(OrderedDict[K, V]):
 
 
 class Recent(Generic[K, V]):
-    """Keeps the entries that were read or written last: at least `limit // 2` of them, and at most `limit`.
+    """An approximate LRU cache. It keeps at least the `limit // 2` most recently used entries, and at most `limit`.
 
     It has two generations. Used entries move to the young one. When that is full, it replaces the old one, which is dropped."""
 

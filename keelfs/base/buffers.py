@@ -13,7 +13,7 @@ from typing import Final
 
 Buffer = bytes | bytearray | memoryview
 
-#: From this size on, a copy releases the lock. For less, the calls through ctypes take longer than the copy.
+#: Copies of at least this size release the GIL. For smaller ones, the ctypes overhead exceeds the copy itself.
 LARGE_BYTES: Final = 128 << 10
 
 # mallopt(3)
@@ -35,53 +35,53 @@ _release_buffer: Final = ctypes.PYFUNCTYPE(None, _PyBuffer)(("PyBuffer_Release",
 
 
 def allocate(size: int) -> memoryview:
-    """A writable buffer that is **not cleared**: it may hold any earlier data of this process. Expose only what you wrote."""
+    """Return an **uninitialized** writable buffer, which may hold old data of this process. Expose only what you wrote."""
     return memoryview(_new_bytearray(None, size))
 
 
 def allocate_bytes(size: int) -> io.BytesIO:
-    """Like `allocate`, for a result of the type `bytes`. Fill and release its `getbuffer`; `getvalue` then copies nothing."""
+    """Like `allocate`, but for building `bytes`. Fill and release its `getbuffer()`; `getvalue()` then does not copy."""
     return io.BytesIO(_new_bytes(None, size))
 
 
 def copy(target: memoryview, source: memoryview) -> None:
-    """Like `target[:] = source`, for views of bytes that nobody releases meanwhile."""
+    """Do `target[:] = source` on byte views, without the GIL if they are large. Neither may be released during the copy."""
     size = len(source)
     if size < LARGE_BYTES or size != len(target) or target.readonly:
-        target[:] = source  # raises for the last two
+        target[:] = source  # raises for a size mismatch or a read-only target
     else:
         ctypes.memmove(_address(target), _address(source), size)
 
 
 def fill(target: memoryview, parts: Sequence[Buffer]) -> int:
     """Copy the parts to the start of `target`, and return their size."""
-    at = 0
+    offset = 0
     for part in parts:
-        copy(target[at : at + len(part)], memoryview(part))
-        at += len(part)
-    return at
+        copy(target[offset : offset + len(part)], memoryview(part))
+        offset += len(part)
+    return offset
 
 
 def joined(parts: Sequence[Buffer]) -> Buffer:
-    """The parts in one buffer. A single part is not copied."""
+    """Concatenate the parts. A single part is returned without a copy."""
     if len(parts) == 1:
         return parts[0]
     size = sum(map(len, parts))
     if size < LARGE_BYTES:
         return b"".join(parts)
-    fill(whole := allocate(size), parts)
-    return whole
+    fill(output := allocate(size), parts)
+    return output
 
 
 def as_bytes(parts: Sequence[Buffer]) -> bytes:
-    """Like `b"".join`, which would hold the lock for views."""
+    """Concatenate the parts to `bytes`. Unlike `b"".join`, this releases the GIL while it copies large views."""
     size = sum(map(len, parts))
     if size < LARGE_BYTES:
         return b"".join(parts)
-    whole = allocate_bytes(size)
-    with whole.getbuffer() as view:
+    output = allocate_bytes(size)
+    with output.getbuffer() as view:
         fill(view, parts)
-    return whole.getvalue()
+    return output.getvalue()
 
 
 def pool_freed_buffers(limit_bytes: int) -> None:
@@ -106,9 +106,9 @@ def _mallopt(parameter: int, value: int) -> None:
 
 
 def _address(view: memoryview) -> int:
-    """The address of a view, valid as long as the view is. `from_buffer` of ctypes refuses views that are read-only."""
-    described = _PyBuffer()
-    _get_buffer(view, described, 0)
-    address = described[0] or 0
-    _release_buffer(described)
+    """Return the address of a view, valid while the view lives. Unlike ctypes' `from_buffer`, this accepts read-only views."""
+    py_buffer = _PyBuffer()
+    _get_buffer(view, py_buffer, 0)
+    address = py_buffer[0] or 0
+    _release_buffer(py_buffer)
     return address

@@ -1,7 +1,7 @@
-"""The random numbers for jitter and sampling. They are no secrets.
+"""A private random generator for jitter and sampling. It is not cryptographically secure.
 
-The generator of the module `random` belongs to the program that uses the Python API. A training job seeds it: our draws would
-change the job's sequence, and all its processes would retry at the same moments.
+The global generator of `random` belongs to the program that uses the Python API. If a training job seeds it, our draws would
+change the job's sequence, and all its processes would retry in lockstep.
 """
 
 from __future__ import annotations

@@ -36,8 +36,10 @@ class LoopClock:
 
 
 class Alarm:
-    """Calls a function after a delay, and can be set again, also by that function. Without a `clock` it uses the running loop.
-    `is_set`: a call is due."""
+    """A reusable one-shot timer, which its own callback may set again.
+
+    Without a `clock`, it uses the running loop. `is_set` is True while a call is scheduled.
+    """
 
     __slots__ = ("_call", "_clock", "_is_closed", "_timer", "is_set")
 
@@ -49,13 +51,13 @@ class Alarm:
         self._timer: Timer | None = None
 
     def set(self, delay_s: float) -> None:
-        """Set the alarm. If it is set already, it keeps its time."""
+        """Schedule the call after `delay_s`, unless it is already scheduled."""
         if not (self.is_set or self._is_closed):
             self._timer = (self._clock or asyncio.get_running_loop()).call_later(delay_s, self._ring)
             self.is_set = True
 
     def reset(self, delay_s: float) -> None:
-        """Set the alarm to this time, whatever it was set to."""
+        """Schedule the call after `delay_s`, replacing any earlier schedule."""
         self.cancel()
         self.set(delay_s)
 
@@ -65,7 +67,7 @@ class Alarm:
         self._timer, self.is_set = None, False
 
     def close(self) -> None:
-        """Cancel the alarm for good, so that it cannot outlive its owner."""
+        """Cancel the alarm permanently, so that it cannot outlive its owner."""
         self._is_closed = True
         self.cancel()
 

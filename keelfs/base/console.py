@@ -1,6 +1,6 @@
 """Output of the commands: data on stdout, messages on stderr, tables and progress only for people.
 
-`--json` writes one JSON document to stdout and nothing else. Colour and progress appear only on a terminal (rich obeys
+`--json` writes one JSON document to stdout and nothing else. Color and progress appear only on a terminal (rich obeys
 NO_COLOR).
 
 Names of files, clients and volumes, and error texts, come from other machines, and a terminal would obey control characters in
@@ -29,7 +29,8 @@ def fail(message: str) -> None:
     with contextlib.suppress(OSError):
         from keelfs.base.terminal import err
 
-        with err.capture() as text:  # rich keeps what it cannot write, and would write it again with each later message
+        # Render first and write directly, because rich would repeat a failed write with each later message.
+        with err.capture() as text:
             err.print(plain(f"keelfs: {message}", keep="\n"), style="red", markup=False)
         err.file.write(text.get())
         err.file.flush()
@@ -46,12 +47,12 @@ def fail_by_bug(error: Exception) -> None:
 
 
 def command(*words: object) -> str:
-    """The command line `keelfs WORDS` for the user to type, quoted for the shell."""
+    """Return the shell-quoted command line `keelfs WORDS`, for the user to run."""
     return shlex.join(("keelfs", *map(str, words)))
 
 
 def say(message: str) -> None:
-    """Print a status message for people. Like `fail`, it ignores a write error."""
+    """Print a status message to stderr, ignoring write errors."""
     if sys.stderr is not None:  # the caller may have closed it
         with contextlib.suppress(OSError):
             sys.stderr.write(plain(message, keep="\n") + "\n")
@@ -59,7 +60,7 @@ def say(message: str) -> None:
 
 
 def show(message: str) -> None:
-    """Print one line of the command's answer, for people."""
+    """Print one line of human-readable output to stdout."""
     from keelfs.base.terminal import out
 
     out.print(plain(message), markup=False)
@@ -67,33 +68,35 @@ def show(message: str) -> None:
 
 def confirm(question: str) -> None:
     """Ask the user; exit the command unless the answer is yes."""
-    import typer  # here: the Python API must not load it
+    import typer  # imported late, because the Python API must not load it
 
     typer.confirm(plain(question, keep="\n"), abort=True, err=True)
 
 
 def emit_json(document: Any) -> None:
-    """Print the command's answer as JSON. Bytes become text with escapes that os.fsencode undoes."""
+    """Print the command's output as JSON. Bytes are decoded with surrogate escapes, which os.fsencode reverses."""
     json.dump(document, sys.stdout, indent=2, sort_keys=False, default=_plain)
     sys.stdout.write("\n")
 
 
-def fields_of(message: Any, *left_out: str) -> dict[str, Any]:
-    """Convert a protobuf message for JSON, without these fields at any depth. Unlike in protobuf's own JSON, numbers stay
-    numbers. An absent optional number is None."""
-    found: dict[str, Any] = {}
-    for field in (one for one in message.DESCRIPTOR.fields if one.name not in left_out):
+def fields_of(message: Any, *excluded: str) -> dict[str, Any]:
+    """Convert a protobuf message to a dict for JSON, omitting the `excluded` fields at any depth.
+
+    Unlike in protobuf's own JSON, 64-bit integers stay numbers. An unset optional scalar becomes None.
+    """
+    fields: dict[str, Any] = {}
+    for field in (descriptor for descriptor in message.DESCRIPTOR.fields if descriptor.name not in excluded):
         value = getattr(message, field.name)
         if isinstance(value, Mapping):
             value = dict(value)
         elif is_repeated(field):
-            value = [fields_of(one, *left_out) if field.message_type else one for one in value]
+            value = [fields_of(element, *excluded) if field.message_type else element for element in value]
         elif field.message_type:
-            value = fields_of(value, *left_out)
+            value = fields_of(value, *excluded)
         elif field.has_presence and not message.HasField(field.name):
             value = None
-        found[field.name] = value
-    return found
+        fields[field.name] = value
+    return fields
 
 
 def _plain(value: object) -> object:
@@ -103,14 +106,14 @@ def _plain(value: object) -> object:
 
 
 def emit_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print the command's answer as a table."""
+    """Print the command's output as a table."""
     from keelfs.base.terminal import print_table
 
     print_table(title, columns, rows)
 
 
 def emit_fields(fields: Iterable[tuple[str, object]]) -> None:
-    """Print names and values, one pair a line."""
+    """Print names and values, one pair per line."""
     pairs = list(fields)
     width = max((len(name) for name, _ in pairs), default=0)
     for name, value in pairs:

@@ -10,7 +10,7 @@ _K = TypeVar("_K")
 
 def adjust(counts: Counter[_K], key: _K, by: int) -> None:
     """Change a count, and remove it when it reaches 0."""
-    if left := counts.get(key, 0) + by:
-        counts[key] = left
+    if count := counts.get(key, 0) + by:
+        counts[key] = count
     else:
         counts.pop(key, None)

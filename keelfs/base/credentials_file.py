@@ -1,6 +1,6 @@
-"""The file from which a process has got its environment: fstab's `credentials=`, or a unit's EnvironmentFile=.
+"""Reads the file that supplied a process's environment: fstab's `credentials=`, or a systemd unit's EnvironmentFile=.
 
-Nobody can change the environment of a running process, so its secrets are looked up in that file again.
+A running process's environment cannot be changed from outside, so rotated secrets are read from this file.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ _SECRET: Final = re.compile(rb"^[^#=\n]*(?<!_TLS)_(KEY|TOKEN|SECRET)\s*=", re.MU
 
 
 def read_credentials(path: Path) -> dict[str, str]:
-    """The variables in a file that only its owner can change, and that other users cannot read. Raises ClientError."""
+    """Return the variables in a credentials file. Raises ClientError if it is unreadable, or not protected from other users."""
     from dotenv import dotenv_values  # here: most commands have no such file
 
     try:
         with path.open(encoding="utf-8") as file:
-            found = os.fstat(file.fileno())
-            if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
+            status = os.fstat(file.fileno())
+            if status.st_uid not in (0, os.geteuid()) or status.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
                 raise ClientError(f"{path} holds secrets and is open to other users: chown root {path}; chmod 600 {path}")
             return {name: value for name, value in dotenv_values(stream=file, interpolate=False).items() if value is not None}
     except (OSError, UnicodeDecodeError) as error:
@@ -35,12 +35,12 @@ def read_credentials(path: Path) -> dict[str, str]:
 
 
 def current_credentials() -> dict[str, str]:
-    """The variables that this process's file has now. Empty if there is none, or it has no secrets or cannot be used."""
+    """Reread this process's credentials file. Return {} if there is none, or if it is unusable or has no secrets."""
     path = Path(os.environ.get(CREDENTIALS_VARIABLE, ""))
     try:
         if path.is_file() and _SECRET.search(path.read_bytes()):  # a pipe can be read only once
             return read_credentials(path)
-    except OSError:  # systemd has read it as root
+    except OSError:  # the file may be readable only by systemd, as root
         pass
     except ClientError as error:
         _warn_once(str(error))
@@ -48,5 +48,5 @@ def current_credentials() -> dict[str, str]:
 
 
 @lru_cache(1)
-def _warn_once(why: str) -> None:
-    get_logger(__name__).warning("the file of credentials cannot be used; keeping the old ones", why=why)
+def _warn_once(reason: str) -> None:
+    get_logger(__name__).warning("the file of credentials cannot be used; keeping the old ones", why=reason)

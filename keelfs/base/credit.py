@@ -1,10 +1,10 @@
-"""Limits speculative work, such as prefetching, to what its use has paid for."""
+"""Limits speculative work, such as prefetching, according to how much of it turns out to be useful."""
 
 from __future__ import annotations
 
 
 class Credit:
-    """Work spends it, and the use of the results earns it back, up to `limit`."""
+    """A balance of at most `limit`. Speculative work spends credit, and using its results earns credit."""
 
     __slots__ = ("_balance", "_limit")
 

@@ -10,9 +10,9 @@ def raised(connections: int = 0) -> int:
     """Raise the process's limit to WANTED, or to twice the connections, as far as allowed. Returns the new limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     unlimited = resource.RLIM_INFINITY
-    most = max(WANTED, 2 * connections)
-    wanted = most if hard == unlimited else min(most, hard)
-    if soft != unlimited and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        return wanted
-    return most if soft == unlimited else soft
+    desired_limit = max(WANTED, 2 * connections)
+    new_limit = desired_limit if hard == unlimited else min(desired_limit, hard)
+    if soft != unlimited and soft < new_limit:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
+        return new_limit
+    return desired_limit if soft == unlimited else soft

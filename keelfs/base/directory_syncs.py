@@ -1,4 +1,4 @@
-"""Makes names durable. POSIX promises that only after an fsync of their directory. Everything here raises OSError."""
+"""Makes directory entries durable, which requires an fsync of their directory. All functions raise OSError."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 
 @dataclass(eq=False)
-class _Turns:
+class _SyncState:
     """The fsyncs of one directory, numbered from 1."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -20,26 +20,29 @@ class _Turns:
 
 
 class DirectorySyncs:
-    """Lets threads share fsyncs: those that arrive during one are all served by the next."""
+    """Coalesces fsyncs of a directory: all threads that arrive during one fsync share the next."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._turns: WeakValueDictionary[str, _Turns] = WeakValueDictionary()
+        self._states: WeakValueDictionary[str, _SyncState] = WeakValueDictionary()
 
     def sync(self, path: str) -> None:
         with self._lock:
-            turns = self._turns.setdefault(path, _Turns())
-        too_early = turns.begun
-        with turns.lock:
-            if turns.succeeded <= too_early:
-                turns.begun += 1
+            state = self._states.setdefault(path, _SyncState())
+        # An fsync that has already begun may miss the caller's change, so only a later one counts.
+        begun_before_call = state.begun
+        with state.lock:
+            if state.succeeded <= begun_before_call:
+                state.begun += 1
                 sync_directory(path)
-                turns.succeeded = turns.begun
+                state.succeeded = state.begun
 
 
 def make_directory(path: str | os.PathLike[str], mode: int = 0o700, *, strict: bool = False) -> None:
-    """Create a directory and its parents durably, unless it exists. The parents get the default mode. `strict`: fail if a
-    parent cannot be synced, for whatever reason."""
+    """Durably create a directory and its parents, unless it exists.
+
+    The parents get the default mode. With `strict`, any failure to sync a parent is an error.
+    """
     if os.path.isdir(path):
         return
     parent = os.path.dirname(os.path.abspath(path))
@@ -50,14 +53,17 @@ def make_directory(path: str | os.PathLike[str], mode: int = 0o700, *, strict: b
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), os.fspath(path))
     try:
         sync_directory(parent, strict=strict)
-    except PermissionError:  # one may create names in a directory that one cannot read
+    except PermissionError:  # the parent may be writable but not readable
         if strict:
             raise
 
 
 def sync_directory(path: str | os.PathLike[str], *, strict: bool = False) -> None:
-    """Make a directory's entries durable. Some network file systems refuse this sync, because their servers store names at
-    once. That is an error only with `strict`: a node's log and state must not rely on it."""
+    """Make a directory's entries durable.
+
+    Some network file systems reject this with EINVAL, because their servers store names synchronously. That is ignored unless
+    `strict` is set, as it must be for a node's log and state.
+    """
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

@@ -5,7 +5,7 @@ A coroutine gets its task only when it first waits. Until then it must not use `
 ruff ban them wherever operations run.
 
 Python 3.12 has eager tasks, but they create a task for every call, and a request that the cache answers never waits.
-Microseconds a call, on Python 3.14 with uvloop:
+Microseconds per call, on Python 3.14 with uvloop:
 
                     never waits   waits once
     start               0.28          7.4
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 def start(coroutine: Coroutine[Any, Any, T]) -> T | asyncio.Task[T]:
-    """Run a coroutine until it ends or waits. Returns its result, or the task that runs the rest. Raises what it raises."""
+    """Run a coroutine until it returns, raises or suspends. Return its result, or a task that runs the rest."""
     try:
         awaited = coroutine.send(None)
     except StopIteration as end:
@@ -34,13 +34,16 @@ def start(coroutine: Coroutine[Any, Any, T]) -> T | asyncio.Task[T]:
 
 
 async def shielded(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end, even if the caller is cancelled."""
+    """Run a coroutine to completion, even if the caller is cancelled."""
     started = start(coroutine)
     return await asyncio.shield(started) if isinstance(started, asyncio.Task) else started
 
 
 class _Started(Coroutine[Any, Any, T]):
-    """A coroutine that already waits for `awaited` (None: for a turn of the loop). Its first step tells the task so."""
+    """Hands a suspended coroutine to a task. The first step yields `awaited`, the future that the coroutine waits for.
+
+    `awaited` is None if the coroutine has only yielded to the event loop.
+    """
 
     __slots__ = ("_awaited", "_coroutine")
 
@@ -48,7 +51,7 @@ class _Started(Coroutine[Any, Any, T]):
         self._coroutine = coroutine
         self._awaited = awaited
         if awaited is not None:
-            awaited._asyncio_future_blocking = False  # noqa: SLF001  # as a task does, or nobody else could await the future
+            awaited._asyncio_future_blocking = False  # noqa: SLF001  # as a task does, so that others can await it too
 
     def send(self, value: None) -> Any:
         awaited = self._awaited

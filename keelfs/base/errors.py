@@ -1,5 +1,7 @@
-"""The exceptions that cross packages. FsError becomes the errno of a system call; ClientError ends a command, unless it is
-handled."""
+"""The exceptions that all packages share.
+
+An FsError becomes the errno of a system call. An unhandled ClientError makes a command exit.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from typing import Final
 
 from keelfs.base.exit_codes import ExitCode
 
-#: Storage classes whose objects must be restored before they can be read. Azure alone writes "Archive" like this.
+#: Storage classes whose objects must be restored before they can be read. Only Azure uses the spelling "Archive".
 ARCHIVE_CLASSES: Final = frozenset({"GLACIER", "DEEP_ARCHIVE", "Archive"})
 #: The errno of a read whose data is in an archive class: "No medium found". Nothing else may use it.
 ARCHIVED_ERRNO: Final = _errno.ENOMEDIUM
@@ -40,7 +42,10 @@ class Refusal(FsError):
 
 class ClientError(Exception):
     """Base class of the errors of clients and commands. The message says what failed, why, and what to do.
-    `exit_code`: of the process (docs/reference/commands.md). `errno`: of a server's refusal, or 0."""
+
+    `exit_code` is the command's exit code (docs/reference/commands.md). `errno` is set if a server refused the request, and is
+    0 otherwise.
+    """
 
     def __init__(self, message: str, *, exit_code: int = ExitCode.FAILURE, errno: int = 0) -> None:
         super().__init__(message)
@@ -49,7 +54,7 @@ class ClientError(Exception):
 
 
 class ignoring:
-    """Suppresses an error with one of these numbers. `of`: its class."""
+    """A context manager that suppresses errors of the class `of` whose errno is in `numbers`."""
 
     def __init__(self, *numbers: int, of: type[FsError | ClientError | OSError] = FsError) -> None:
         self._numbers = numbers
@@ -63,15 +68,15 @@ class ignoring:
 
 
 @contextmanager
-def failing_as(what: str, error_class: Callable[[str], ClientError] = ClientError) -> Iterator[None]:
-    """Turn an OSError into an error that says `what` failed, and why: "cannot read FILE: Permission denied"."""
+def failing_as(prefix: str, error_class: Callable[[str], ClientError] = ClientError) -> Iterator[None]:
+    """Convert an OSError to a ClientError with the message "PREFIX: REASON", such as "cannot read FILE: Permission denied"."""
     try:
         yield
     except OSError as error:
-        raise error_class(f"{what}: {error.strerror}") from error
+        raise error_class(f"{prefix}: {error.strerror}") from error
 
 
 def abridged(message: str, limit: int) -> str:
-    """Shorten a message to `limit` characters. Cut its middle: an error lists servers there, and ends with the remedy."""
+    """Shorten a message to `limit` characters by cutting out its middle, which keeps the remedy at its end."""
     head = limit // 3
     return message if len(message) <= limit else f"{message[:head]} … {message[head + 3 - limit :]}"

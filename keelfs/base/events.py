@@ -1,4 +1,4 @@
-"""Waiting for an asyncio.Event, for a limited time. These functions need a task, so operations must not use them (eager.py)."""
+"""Waits for an asyncio.Event with a timeout. This needs a task, so eagerly started operations must not use it (eager.py)."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ async def wait_at_most(event: asyncio.Event, limit_s: float) -> None:
 
 
 class News(asyncio.Event):
-    """An event that never stays set."""
+    """An edge-triggered event, which never stays set."""
 
     def tell(self) -> None:
-        """Wake those that wait now, and nobody who comes later."""
+        """Wake all current waiters. Later waiters block until the next call."""
         self.set()
         self.clear()
 
     async def until(self, is_done: Callable[[], bool], limit_s: float | None = None) -> None:
-        """Return when `is_done()`, which is asked again after each `tell`, or after `limit_s`."""
+        """Wait until `is_done()` is true, rechecking after each `tell`. Return after `limit_s` at the latest."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):  # noqa: TID251  # operations may not import this module
                 while not is_done():

@@ -6,7 +6,7 @@ import enum
 
 
 class ExitCode(enum.IntEnum):
-    """The exit codes of `keelfs` and its child processes, except for those below."""
+    """The exit codes of `keelfs` and its child processes. The server, fsck and the mount helper have their own."""
 
     OK = 0
     FAILURE = 1
@@ -29,7 +29,7 @@ class ServerExitCode(enum.IntEnum):
 
 
 class FsckExitCode(enum.IntFlag):
-    """The exit codes of `keelfs fsck`, as fsck(8) defines them; they add up."""
+    """The exit codes of `keelfs fsck`, as fsck(8) defines them; they combine by bitwise OR."""
 
     OK = 0
     REPAIRED = 1

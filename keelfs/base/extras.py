@@ -1,4 +1,4 @@
-"""The optional libraries of KeelFS. pyproject.toml has an extra for each row."""
+"""The optional dependencies of KeelFS. Each entry of EXTRAS is an extra in pyproject.toml."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ _BUILD_NEEDS: Final = {"pyfuse3": "gcc, pkg-config and libfuse3-dev"}
 
 
 def missing(extra: str, reason: object) -> ClientError:
-    """The error that tells the user what to install. KeelFS is not on PyPI, so it names a clone. `reason`: why the import
-    failed. The extra may be installed and lack a shared library."""
+    """Return the error that explains how to install an extra, from a clone because KeelFS is not on PyPI.
+
+    It quotes `reason`, the import error, because the extra may be installed but lack a shared library.
+    """
     build = f". It is built from source, and needs {_BUILD_NEEDS[extra]}" if extra in _BUILD_NEEDS else ""
     return ClientError(
         f"{EXTRAS[extra][0]} needs the extra '{extra}' ({reason}); in a clone of KeelFS, run: uv tool install '.[{extra}]' "

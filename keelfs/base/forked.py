@@ -1,7 +1,7 @@
 """Divides work between forked processes. They inherit all data of the caller, so only their results are copied.
 
-A child has no threads of its parent. So the work must not use gRPC, or an object store that the parent has opened. A
-process that uses gRPC calls `grpc_engine.ignore_forks` first.
+A child does not inherit its parent's threads, so the work must not use gRPC, or an object store that the parent has opened. A
+process that uses gRPC must call `grpc_engine.ignore_forks` first.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.pidfd import pidfd_open
 
-#: For a title, a function that is called with how much more is done, and how much there is in all.
+#: Opens a progress display with a title. The context yields a function that takes (increment, total).
 Progress = Callable[[str], AbstractContextManager[Callable[[int, int], None]]]
 
 _P = TypeVar("_P")
 _T = TypeVar("_T")
 
-#: By default. More would gain little, and each takes up to 100 MiB.
+#: The default limit. More processes would gain little, and each takes up to 100 MiB.
 _PROCESSES_MAX: Final = 8
-#: Ended children whose results wait for those of an earlier one. Each has two descriptors.
+#: The limit on exited children whose results are queued behind an earlier child's. Each holds two descriptors.
 _WAITING_MAX: Final = 64
 _BATCH: Final = 1024
 _LENGTH: Final = struct.Struct(">Q")
@@ -44,7 +44,7 @@ def silent(_title: str) -> AbstractContextManager[Callable[[int, int], None]]:
 
 
 class Processes(NamedTuple):
-    """Runs work in up to `most` processes; 0 = one for each core, up to eight. With 1, the caller does all the work."""
+    """Runs work in up to `most` processes. 0 means one per core, up to eight, and 1 means no forking."""
 
     most: int = 1
     progress: Progress = silent
@@ -54,8 +54,11 @@ class Processes(NamedTuple):
         return self.most or min(len(os.sched_getaffinity(0)), _PROCESSES_MAX)
 
     def map(self, title: str, work: Callable[[_P], Iterable[_T]], parts: Sequence[_P]) -> Iterator[_T]:
-        """All that `work` yields for each part, in order. It must be plain data: numbers, strings, tuples and the like. Each
-        part gets a process, unless it is the only one. Raises ClientError if one fails, and OSError."""
+        """Run `work` on each part, and yield all its results in order.
+
+        Each part runs in its own process, unless there is only one. Results must be plain data that `marshal` supports, such as
+        numbers, strings and tuples. Raises ClientError if a process fails, and OSError.
+        """
         if len(parts) == 1:
             yield from work(parts[0])
             return
@@ -68,13 +71,13 @@ class Processes(NamedTuple):
                 yield from work(part)
                 advance(1, len(parts))
 
-    def _forked(self, work: Callable[[_P], Iterable[_T]], left: deque[_P], on_done: Callable[[], None]) -> Iterator[_T]:
+    def _forked(self, work: Callable[[_P], Iterable[_T]], remaining: deque[_P], on_done: Callable[[], None]) -> Iterator[_T]:
         children = deque[_Child]()
         try:
-            while left or children:
+            while remaining or children:
                 running = {child.pidfd: child for child in children if child.status is None}
-                if left and len(running) < self.limit and len(children) - len(running) < _WAITING_MAX:
-                    children.append(_Child(work, left.popleft()))
+                if remaining and len(running) < self.limit and len(children) - len(running) < _WAITING_MAX:
+                    children.append(_Child(work, remaining.popleft()))
                 elif children[0].status is not None:
                     yield from children[0].results()
                     children.popleft().close()
@@ -94,17 +97,17 @@ def _readable(descriptors: Iterable[int]) -> int:
 
 
 class _Child:
-    """Writes lists of results to a temporary file. After an error, the file holds its text instead."""
+    """A forked process that writes batches of results to a temporary file, or the error message if it fails."""
 
     def __init__(self, work: Callable[[_P], Iterable[Any]], part: _P) -> None:
         self.status: int | None = None
-        self._file = tempfile.TemporaryFile()  # noqa: SIM115  # `close` does
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # about threads
+        self._file = tempfile.TemporaryFile()  # noqa: SIM115  # closed by `close`
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # fork warns if there are threads
             self._pid = os.fork()
         if not self._pid:
             status: int = ExitCode.FAILURE
             try:
-                gc.freeze()  # the parent's garbage may own connections and locks
+                gc.freeze()  # do not finalize the parent's garbage, which may own connections and locks
                 status = self._write(work, part)
             finally:
                 os._exit(status)
@@ -125,7 +128,7 @@ class _Child:
         return ExitCode.OK
 
     def wait(self) -> None:
-        """Wait for the process to end. Raises ClientError if it has failed."""
+        """Wait for the process to exit. Raises ClientError if it has failed."""
         self.status = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
         if self.status < 0:
             raise ClientError(f"a worker process was killed by signal {-self.status}; check for a lack of memory, and repeat")

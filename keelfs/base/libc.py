@@ -1,4 +1,4 @@
-"""Calls the functions of the C library, and the system calls, that Python lacks."""
+"""Calls C library functions and system calls that Python does not wrap."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def call(function: str, *arguments: int | bytes | ctypes.Array[ctypes.c_char] | None) -> int:
-    """Call a function that returns an int, and sets errno if that is negative. Raises OSError.
+    """Call a libc function that returns an int. Raises OSError with errno if the result is negative.
 
-    Numbers are passed as whole words, as `syscall` needs them. None is a null pointer."""
-    result: int = getattr(_LIBC, function)(*(ctypes.c_long(one) if isinstance(one, int) else one for one in arguments))
+    Integers are passed as C longs, as `syscall` requires. None is a null pointer.
+    """
+    result: int = getattr(_LIBC, function)(
+        *(ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments)
+    )
     if result < 0:
         raise OSError(code := ctypes.get_errno(), os.strerror(code))
     return result

@@ -1,7 +1,7 @@
 """Makes the kernel refuse the symbolic links that another user could plant on a path while root uses it.
 
 The guard is a bind mount with `nosymfollow`, in a mount namespace of its own. It covers the first directory on the path that
-another user can change. Only root can rename or replace that directory, so nobody can lead the path around the guard.
+another user can change. Only root can rename or replace that directory, so no other user can bypass the guard.
 
 The guard applies to the calling thread, and to the threads and processes that it starts later, until they end.
 
@@ -37,7 +37,7 @@ _guarded: Final[set[Path]] = set()
 
 
 class _Trusted(NamedTuple):
-    """A user, and possibly a group, whose directories count as root's."""
+    """A user, and optionally a group, whose directories are trusted like root's."""
 
     uid: int
     gid: int | None = None
@@ -47,15 +47,17 @@ _ONLY_ROOT: Final = _Trusted(0)
 
 
 def guard(path: Path, *, with_subdirectories: bool) -> Path:
-    """Guard a directory, which need not exist, if another user can change it or the way to it. Return its absolute path with
-    root's links resolved. `with_subdirectories`: guard it also if they can change one of those. Raises ClientError and
-    OSError."""
+    """Disable symbolic links on the path to a directory, if another user can change it or an ancestor.
+
+    Return the absolute path, with root's own links resolved. The directory need not exist. With `with_subdirectories`, also
+    guard it if another user can change a subdirectory. Raises ClientError and OSError.
+    """
     top, rest = _first_exposed(path)
     if rest is None:
         if not (with_subdirectories and _is_exposed_inside(top)):
             return top
         rest = []
-    if os.pardir in rest:  # it could lead out of the guard
+    if os.pardir in rest:  # ".." could escape the guarded mount
         raise ClientError(f"another user can change where {path} leads; give a path without '..'", exit_code=ExitCode.USAGE)
     if _has_program(top):
         raise ClientError(
@@ -63,7 +65,7 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
             "is installed there. Run the command as the directory's owner",
             exit_code=ExitCode.USAGE,
         )
-    here = Path(os.readlink("/proc/thread-self/cwd"))  # unlike getcwd, this works if it was removed
+    cwd = Path(os.readlink("/proc/thread-self/cwd"))  # unlike getcwd, this works in a removed directory
     try:
         _mount(top)
     except OSError as error:
@@ -73,15 +75,18 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
             exit_code=ExitCode.USAGE,
         ) from error
     _guarded.add(top)
-    if here.is_relative_to(top):
-        os.chdir(here)  # the old working directory is under the new mount
+    if cwd.is_relative_to(top):
+        os.chdir(cwd)  # re-enter through the new mount, which covers the old working directory
     _explain_links(top, rest)
     return top.joinpath(*rest)
 
 
 def require_unexposed(path: Path) -> None:
-    """Raise ClientError if root runs this, and another user can change the directory or the way to it. The user who has called
-    sudo does not count. It creates the missing parents, because root's umask might let other users change them."""
+    """When run as root, raise ClientError if another user can change the directory or an ancestor.
+
+    The user who invoked sudo is trusted. Missing parents are created here with a safe mode, because root's umask might make
+    them writable for others.
+    """
     if os.geteuid() != 0:
         return
     with failing_as(f"cannot use {path}"):
@@ -97,7 +102,7 @@ def require_unexposed(path: Path) -> None:
 
 
 def _sudo_caller() -> _Trusted:
-    """The user who has called sudo, with their group if it is theirs alone."""
+    """Return the user who invoked sudo, with their group if it is a private one."""
     with contextlib.suppress(KeyError, ValueError):
         uid = int(os.environ["SUDO_UID"])
         with contextlib.suppress(KeyError):
@@ -120,51 +125,55 @@ def move_aside(directory: Path, aside: Path) -> None:
 def _first_exposed(path: Path, trusted: _Trusted = _ONLY_ROOT) -> tuple[Path, list[str] | None]:
     """Return the first directory on the path that another user can change, and the names after it. If there is none, return
     the resolved path and None."""
-    ups = len(list(takewhile(os.pardir.__eq__, path.parts)))  # the working directory's path has no links, so these are safe
-    start = Path(os.path.abspath(Path(*path.parts[:ups])), *path.parts[ups:]) if ups else path.absolute()
-    at, names, links = Path("/"), list(start.parts[1:]), 0
+    # Leading ".." components are safe to resolve lexically, because the working directory's path has no links.
+    up_count = len(list(takewhile(os.pardir.__eq__, path.parts)))
+    start = Path(os.path.abspath(Path(*path.parts[:up_count])), *path.parts[up_count:]) if up_count else path.absolute()
+    current = Path("/")
+    names = list(start.parts[1:])
+    links = 0
     while names:
-        if _is_exposed(at, names, trusted):
-            return at, names
-        at = Path(os.path.normpath(at / names.pop(0)))
-        if os.path.islink(at):
+        if _is_exposed(current, names, trusted):
+            return current, names
+        current = Path(os.path.normpath(current / names.pop(0)))
+        if os.path.islink(current):
             if (links := links + 1) > _LINKS_MAX:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
-            at, names = Path("/"), [*(at.parent / at.readlink()).parts[1:], *names]
-    return at, [] if _is_exposed(at, [], trusted) else None
+            current, names = Path("/"), [*(current.parent / current.readlink()).parts[1:], *names]
+    return current, [] if _is_exposed(current, [], trusted) else None
 
 
 def _is_exposed_inside(directory: Path) -> bool:
-    """Whether another user can create a name in the directory, or in a subdirectory within their reach."""
-    for above, below, _ in os.walk(directory):
+    """Return whether another user can create a name in the directory, or in a subdirectory that they can reach."""
+    for dirpath, dirnames, _ in os.walk(directory):
         with contextlib.suppress(FileNotFoundError):  # a running server has removed it
-            if _is_exposed(Path(above), [], _ONLY_ROOT):
+            if _is_exposed(Path(dirpath), [], _ONLY_ROOT):
                 return True
-            if not os.stat(above).st_mode & (stat.S_IXGRP | stat.S_IXOTH):
-                below.clear()
+            if not os.stat(dirpath).st_mode & (stat.S_IXGRP | stat.S_IXOTH):
+                dirnames.clear()
     return False
 
 
 def _has_program(directory: Path) -> bool:
     """Whether KeelFS or Python is installed below the directory. Checkouts and virtual environments need their links."""
-    return any(Path(one).is_relative_to(directory) for one in (sys.prefix, sys.base_prefix, __file__))
+    return any(Path(path).is_relative_to(directory) for path in (sys.prefix, sys.base_prefix, __file__))
 
 
 def _is_exposed(directory: Path, names: list[str], trusted: _Trusted) -> bool:
-    """Whether another user can replace the first of these names in the directory, or without names create any.
+    """Return whether another user can replace `names[0]` in the directory or, if `names` is empty, create any name there.
 
-    In a sticky directory such as /tmp, a name belongs to the first who takes it. So this creates a missing directory there."""
-    if not os.path.isdir(directory):  # the command creates it, or reports it
+    In a sticky directory such as /tmp, a name belongs to its creator. So this claims a missing name by creating the directory.
+    """
+    if not os.path.isdir(directory):  # the command will create it, or report that it is missing
         return False
-    found = directory.stat()
+    status = directory.stat()
     owners = (0, os.stat("/").st_uid, trusted.uid)  # in a user namespace, the machine's root has another ID
-    is_group_trusted = found.st_gid == trusted.gid and not _has_acl(directory)
+    is_group_trusted = status.st_gid == trusted.gid and not _has_acl(directory)
     others_write = stat.S_IWOTH if is_group_trusted else stat.S_IWGRP | stat.S_IWOTH
-    if found.st_uid in owners and not found.st_mode & others_write:
+    if status.st_uid in owners and not status.st_mode & others_write:
         return False
-    if not found.st_mode & stat.S_ISVTX:
-        return not _has_program(directory)  # a user who can replace this program needs no link
-    if not names or found.st_uid not in owners:
+    if not status.st_mode & stat.S_ISVTX:
+        return not _has_program(directory)  # a user who can replace this program gains nothing from a link
+    if not names or status.st_uid not in owners:
         return True
     with contextlib.suppress(FileExistsError):
         (directory / names[0]).mkdir(0o755 if names[1:] else 0o700)  # as `mkdir -p -m 700` would
@@ -180,7 +189,7 @@ def _has_acl(directory: Path) -> bool:
 
 def _mount(top: Path) -> None:
     libc.call("unshare", _CLONE_NEWNS)
-    libc.call("mount", None, b"/", None, _MS_REC | _MS_SLAVE, None)  # or the guard would appear on the whole machine
+    libc.call("mount", None, b"/", None, _MS_REC | _MS_SLAVE, None)  # keep the guard from propagating to the host
     libc.call("mount", bytes(top), bytes(top), None, _MS_REC | _MS_BIND, None)
     # Private, because a file system that the user mounts there later would arrive without the flag.
     attributes = struct.pack("4Q", _MOUNT_ATTR_NOSYMFOLLOW, 0, _MS_PRIVATE, 0)
@@ -188,11 +197,16 @@ def _mount(top: Path) -> None:
 
 
 def _explain_links(top: Path, rest: list[str]) -> None:
-    """Raise ClientError for a link that exists already. Safety does not depend on this: a command would take what is behind
-    the link for missing, and might skip a Raft group without a word."""
-    way = [top.joinpath(*rest[:count]) for count in range(len(rest) + 1)]
-    inside = (Path(above, name) for above, directories, files in os.walk(way[-1]) for name in (*directories, *files))
-    if link := next(filter(os.path.islink, chain(way, inside)), None):
+    """Raise ClientError if the path or its tree already contains a symbolic link.
+
+    The guard is safe without this check. But a command would treat the link's target as missing, and might silently skip a Raft
+    group.
+    """
+    prefixes = [top.joinpath(*rest[:count]) for count in range(len(rest) + 1)]
+    descendants = (
+        Path(dirpath, name) for dirpath, directories, files in os.walk(prefixes[-1]) for name in (*directories, *files)
+    )
+    if link := next(filter(os.path.islink, chain(prefixes, descendants)), None):
         raise ClientError(
             f"{os.fspath(link)!r} is a symbolic link that another user can replace, so root does not follow it. Run the "
             "command as the directory's owner. If you made the link yourself, use a bind mount instead",

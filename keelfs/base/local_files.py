@@ -1,4 +1,4 @@
-"""What commands and clients do with files of their own: open them, replace them, lock them, and notice their changes."""
+"""Helpers for local files: opening, atomic replacement, locking and change detection."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ def open_fd(path: str | Path, flags: int, mode: int = 0o777, *, dir_fd: int | No
 
 @contextmanager
 def drafting(path: Path, *, replace: bool = True) -> Iterator[BinaryIO]:
-    """Yield a new file that only its owner can read. It becomes `path`, atomically and durably, unless the body fails.
-    Raises OSError: without `replace`, FileExistsError if the name is taken."""
+    """Yield a private temporary file, which atomically and durably becomes `path` if the block succeeds.
+
+    Raises OSError, including FileExistsError if `path` exists and `replace` is False.
+    """
     draft = path.with_name(f".{path.name}.{os.urandom(4).hex()}.part")
     with open(draft, "xb", opener=partial(os.open, mode=0o600)) as file:
         try:
@@ -40,7 +42,7 @@ def drafting(path: Path, *, replace: bool = True) -> Iterator[BinaryIO]:
 
 
 def create_private(path: Path, data: bytes) -> None:
-    """Create a file that only its owner can read, durably, also where there are no hard links. Raises OSError."""
+    """Durably create a file that only its owner can read. This does not need hard links. Raises OSError."""
     with open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
         file.write(data)
         file.flush()
@@ -57,7 +59,7 @@ def locked_directory(path: Path) -> Iterator[int]:
 
 
 def try_lock(fd: int) -> bool:
-    """Take an exclusive file lock, unless another process has a lock."""
+    """Try to take an exclusive file lock without blocking, and return whether that succeeded."""
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -66,9 +68,9 @@ def try_lock(fd: int) -> bool:
 
 
 def fingerprint(path: str | Path) -> tuple[int, int, int] | None:
-    """A value that changes with a file's contents and with its mode. None if the file cannot be reached."""
+    """Return a value that changes whenever a file's contents or mode change, or None if stat fails."""
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except OSError:
         return None
-    return found.st_ino, found.st_size, found.st_ctime_ns
+    return status.st_ino, status.st_size, status.st_ctime_ns

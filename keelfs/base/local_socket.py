@@ -23,8 +23,10 @@ log = get_logger(__name__)
 async def listening(
     path: Path | None, answer: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]], otherwise: str
 ) -> AsyncIterator[None]:
-    """Run `answer` for each connection, and then close it. The mount also works without the socket: `otherwise` says for the
-    log what does not."""
+    """Listen on `path` during the block. Run `answer` for each connection, and then close the connection.
+
+    A failure to listen is only logged, with `otherwise` describing the feature that is then unavailable.
+    """
     if path is None:
         yield
         return

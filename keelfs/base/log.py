@@ -59,7 +59,7 @@ def get_logger(name: str) -> Logger:
 
 
 def log_as_library() -> None:
-    """Stay silent in a program that has configured no logging. Otherwise the standard library prints warnings to stderr."""
+    """Install a null handler. Otherwise, warnings would go to stderr in a program that has not configured logging."""
     logging.getLogger("keelfs").addHandler(_DISCARD)
 
 
@@ -69,8 +69,12 @@ def quiet_library(name: str, *, keep_errors: bool = False) -> None:
 
 
 def configure_logs(level: str, form: str, **fields: object) -> None:
-    """Log to stderr. `form` is 'console' or 'json'. Every record gets the `fields`. ClientError: a bad argument."""
-    with _hidden("rich"):  # structlog would import it for tracebacks that we do not use, in a tenth of a mount's start
+    """Send logs to stderr, adding `fields` to every record.
+
+    `form` is 'console' or 'json'. Raises ClientError for an unknown level or format.
+    """
+    # Structlog would import rich for tracebacks that we do not use, which costs a tenth of a mount's startup time.
+    with _hidden("rich"):
         import structlog
 
     if level not in LEVELS or form not in ("console", "json"):
@@ -78,24 +82,24 @@ def configure_logs(level: str, form: str, **fields: object) -> None:
             f"log level {level!r} or format {form!r} is unknown; use {'|'.join(LEVELS)} and console|json",
             exit_code=ExitCode.USAGE,
         )
-    people = structlog.dev.ConsoleRenderer(
+    console_renderer = structlog.dev.ConsoleRenderer(
         colors=sys.stderr.isatty(), pad_event_to=30, exception_formatter=structlog.dev.plain_traceback
     )
     shared: list[Processor] = [structlog.processors.add_log_level, structlog.processors.TimeStamper(fmt="iso", utc=True)]
     if fields:
         shared.append(lambda logger, method, event: {**fields, **event})
-    last = [structlog.processors.JSONRenderer()] if form == "json" else [_printable, people]
+    renderers = [structlog.processors.JSONRenderer()] if form == "json" else [_printable, console_renderer]
     structlog.configure(
-        processors=[*shared, structlog.processors.format_exc_info, *last],
+        processors=[*shared, structlog.processors.format_exc_info, *renderers],
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
         logger_factory=structlog.WriteLoggerFactory(file=cast("TextIO", _Lossy(sys.stderr))),
     )
-    logging.basicConfig(level=logging.WARNING, handlers=[_Forward()], force=True)  # others' libraries are chatty
+    logging.basicConfig(level=logging.WARNING, handlers=[_Forward()], force=True)  # third-party libraries are verbose
 
 
 @contextlib.contextmanager
 def _hidden(module: str) -> Iterator[None]:
-    """Make a module that is not imported yet seem to be missing, within this context."""
+    """Make importing `module` fail during the block, unless it is already imported."""
     modules: dict[str, Any] = sys.modules
     modules.setdefault(module, None)
     try:

@@ -19,12 +19,12 @@ class MountedAt(NamedTuple):
     device: str  # major:minor
     path: str
     fstype: str
-    options: tuple[str, ...] = ()  # of the file system, then of this mount
+    options: tuple[str, ...] = ()  # the superblock's options, followed by the per-mount options
     source: str = ""
     root: str = "/"  # the directory of the file system that this mount shows
-    read_only: bool = False  # this mount; the file system has its own flag
+    read_only: bool = False  # the per-mount flag; the superblock has its own
     number: str = ""
-    parent: str = ""  # the number of the mount that holds the mountpoint
+    parent: str = ""  # the parent mount's `number`, which is its mount ID
 
 
 def mount_lines(table: Path = Path(_MOUNTINFO)) -> list[str]:
@@ -33,23 +33,24 @@ def mount_lines(table: Path = Path(_MOUNTINFO)) -> list[str]:
 
 
 def table_lines(raw: bytes) -> list[str]:
-    """Split a table. Any user can put any bytes into a mount's name; of line breaks, only \\n is escaped."""
+    """Split mountinfo into lines at newlines only. Other line separators can appear unescaped in any user's mount names."""
     return os.fsdecode(raw).split("\n")[:-1]
 
 
 def mounts(table: Path = Path(_MOUNTINFO), *, type_prefix: str = "") -> Iterator[MountedAt]:
-    """The mounts whose type starts with `type_prefix`, later ones last. Raises OSError."""
+    """Yield the mounts whose type starts with `type_prefix`, in mount order. Raises OSError."""
     yield from parse_mounts(mount_lines(table), type_prefix)
 
 
 def parse_mounts(lines: list[str], type_prefix: str = "") -> Iterator[MountedAt]:
     """Like `mounts`, for the lines of a mountinfo file."""
     for line in lines:
-        of_mount, _, of_file_system = line.partition(" - ")
-        if of_file_system.startswith(type_prefix):
-            number, parent, device, root, path, own_options = of_mount.split(" ")[:6]
-            fstype, source, shared_options = of_file_system.split(" ", 2)
-            options, read_only = tuple(f"{shared_options},{own_options}".split(",")), own_options.startswith("ro")
+        mount_fields, _, superblock_fields = line.partition(" - ")
+        if superblock_fields.startswith(type_prefix):
+            number, parent, device, root, path, own_options = mount_fields.split(" ")[:6]
+            fstype, source, shared_options = superblock_fields.split(" ", 2)
+            options = tuple(f"{shared_options},{own_options}".split(","))
+            read_only = own_options.startswith("ro")
             yield MountedAt(
                 device, _unescape(path), fstype, options, _unescape(source), _unescape(root), read_only, number, parent
             )
@@ -57,13 +58,13 @@ def parse_mounts(lines: list[str], type_prefix: str = "") -> Iterator[MountedAt]
 
 def mounted_at(path: str) -> MountedAt | None:
     """The mount on exactly this absolute path, the latest if there are several."""
-    return {one.path: one for one in mounts()}.get(path)
+    return {mount.path: mount for mount in mounts()}.get(path)
 
 
 def mount_holding(path: Path) -> MountedAt | None:
     """The innermost mount at or above an absolute path that has no symbolic links."""
-    by_path = {one.path: one for one in mounts()}
-    return next((by_path[place] for place in map(str, (path, *path.parents)) if place in by_path), None)
+    by_path = {mount.path: mount for mount in mounts()}
+    return next((by_path[ancestor] for ancestor in map(str, (path, *path.parents)) if ancestor in by_path), None)
 
 
 def _unescape(text: str) -> str:

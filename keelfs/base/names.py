@@ -1,4 +1,4 @@
-"""The names of nodes and clients, as they stand in certificates and in a cluster's membership."""
+"""The syntax of node and client names in certificates and in a cluster's membership."""
 
 import re
 from typing import Final

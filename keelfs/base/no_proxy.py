@@ -1,4 +1,4 @@
-"""Adds ranges of addresses to NO_PROXY. Python, botocore and httpx understand none, and requests only those of IPv4."""
+"""Supports CIDR ranges in NO_PROXY. urllib, botocore and httpx ignore them, and `requests` supports only IPv4 ranges."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ is_own_program = False
 
 
 def is_in_range(host: str) -> bool:
-    """Whether NO_PROXY has an address or a range that contains a host, which may have a port. As in curl, names are not
-    resolved."""
-    import urllib.request  # here: it is slow to import, and every command imports this module
+    """Return whether an address or range in NO_PROXY contains `host`, which may include a port.
+
+    As in curl, host names are not resolved.
+    """
+    import urllib.request  # imported late, because it is slow and every command loads this module
 
     if host.startswith("[") or host.count(":") == 1:
         host = urlsplit(f"//{host}").hostname or ""
     for entry in urllib.request.getproxies().get("no", "").replace(",", " ").split():
-        with contextlib.suppress(ValueError):  # one of the two is a name
+        with contextlib.suppress(ValueError):  # the host or the entry is a name, not an address
             if ipaddress.ip_address(host) in ipaddress.ip_network(entry.replace("[", "").replace("]", ""), strict=False):
                 return True
     return False
@@ -33,8 +35,11 @@ def bypasses_proxy(host: str) -> bool:
 
 
 def apply_to_libraries() -> None:
-    """Make those HTTP libraries that are imported by now use `bypasses_proxy`. The clouds' SDKs create their own sessions to
-    fetch credentials, for example from 169.254.169.254, and have no setting that reaches all of them."""
+    """Patch the HTTP libraries that are already imported to use `bypasses_proxy`.
+
+    The cloud SDKs create their own sessions to fetch credentials, for example from 169.254.169.254, and no setting covers all
+    of those sessions.
+    """
     for name in ("botocore.utils", "requests.utils"):
         if is_own_program and (module := sys.modules.get(name)) is not None:
             vars(module)["proxy_bypass"] = bypasses_proxy

@@ -1,4 +1,4 @@
-"""A bounded set of numbers. It takes about two bits for each if they are close together, as inode numbers usually are."""
+"""A bounded set of integers. It takes about two bits per member if they are dense, as inode numbers usually are."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class PageLog(Protocol):
 
 
 class NumberSet:
-    """A set that is stored as bitmaps. `pages`: by their numbers; none is 0."""
+    """A set of integers. `pages` maps page numbers to their bitmaps, and omits empty pages."""
 
     def __init__(self) -> None:
         self.pages: dict[int, int] = {}
@@ -31,7 +31,7 @@ class NumberSet:
         return bool(self.pages.get(number // PAGE_NUMBERS, 0) >> number % PAGE_NUMBERS & 1)
 
     def __iter__(self) -> Iterator[int]:
-        """Yield the numbers in order. The set may change meanwhile, and the result may not show that."""
+        """Yield the numbers in ascending order. Changes during the iteration are allowed, but may be missed."""
         for page in sorted(self.pages):
             bits = self.pages.get(page, 0)
             while bits:
@@ -53,11 +53,11 @@ class NumberSet:
         return True
 
     def discard_all(self, numbers: Iterable[int]) -> None:
-        left: dict[int, int] = {}
+        updated_pages: dict[int, int] = {}
         for number in filter(self.__contains__, numbers) if self.pages else ():
             page, bit = divmod(number, PAGE_NUMBERS)
-            left[page] = left.get(page, self.pages[page]) & ~(1 << bit)
-        for page, bits in left.items():
+            updated_pages[page] = updated_pages.get(page, self.pages[page]) & ~(1 << bit)
+        for page, bits in updated_pages.items():
             self._put(page, bits)
 
     def _put(self, page: int, bits: int) -> None:

@@ -17,7 +17,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 
-#: In each period, callers wait this long in all. After that, they get numbers in place of the names that are not cached.
+#: The total time that callers may wait per period. Once it is used up, uncached IDs are shown as numbers.
 _WAIT_S: Final = 2.0
 _PERIOD_S: Final = 60.0
 _CACHED_S: Final = 600.0
@@ -26,37 +26,37 @@ _ID_MAX: Final = 2**32 - 2
 
 
 class OwnerNames:
-    """Translates the IDs of users, or those of groups. Thread-safe."""
+    """Translates between the IDs and names of users, or of groups. Thread-safe."""
 
     def __init__(self, kind: Literal["user", "group"], wait_s: float = _WAIT_S) -> None:
         self._kind, self._wait_s = kind, wait_s
         self._cached: BoundedMap[int, tuple[str, float]] = BoundedMap(_CACHED_MAX)  # name, and when it expires
         self._lock = threading.Lock()
         self._lookup = threading.Thread()
-        self._left_s = self._period_ends_s = 0.0
+        self._wait_budget_s = self._period_ends_s = 0.0
 
     def name(self, number: int) -> str:
-        """The printable name of an ID; the ID itself if it has none, or if the service is too slow."""
+        """Return the printable name of an ID, or the ID as text if it has no name or the lookup is too slow."""
         with self._lock:
             now_s, unknown = time.monotonic(), (str(number), 0.0)
             if now_s >= self._period_ends_s:
-                self._left_s, self._period_ends_s = self._wait_s, now_s + _PERIOD_S
-            if now_s >= self._cached.get(number, unknown)[1] and self._left_s > 0 and not self._lookup.is_alive():
+                self._wait_budget_s, self._period_ends_s = self._wait_s, now_s + _PERIOD_S
+            if now_s >= self._cached.get(number, unknown)[1] and self._wait_budget_s > 0 and not self._lookup.is_alive():
                 self._lookup = threading.Thread(target=self._look_up, args=(number,), name="owner-names", daemon=True)
                 self._lookup.start()
-                self._lookup.join(self._left_s)
-                self._left_s -= time.monotonic() - now_s
+                self._lookup.join(self._wait_budget_s)
+                self._wait_budget_s -= time.monotonic() - now_s
             return self._cached.get(number, unknown)[0]
 
     def number(self, text: str) -> int:
-        """Parse an ID or a name. Only a name needs the service, and waits for it. Raises ClientError."""
+        """Parse a numeric ID, or look up a name without a timeout. Raises ClientError."""
         if text.isascii() and text.isdigit() and len(text) <= 10 and int(text) <= _ID_MAX:
             return int(text)
         try:
             return pwd.getpwnam(text).pw_uid if self._kind == "user" else grp.getgrnam(text).gr_gid
         except KeyError:
-            why = f"there is no {self._kind} {text!r} on this machine; give its number"
-            raise ClientError(why, exit_code=ExitCode.USAGE) from None
+            message = f"there is no {self._kind} {text!r} on this machine; give its number"
+            raise ClientError(message, exit_code=ExitCode.USAGE) from None
 
     def _look_up(self, number: int) -> None:
         name = str(number)

@@ -14,9 +14,10 @@ STEP_S: Final = 0.002
 
 
 async def paced(items: Iterable[_T], *, turns: asyncio.Lock | None = None) -> AsyncIterator[_T]:
-    """Yield the items, and pause after each STEP_S of the caller's work. The state may change between two items.
+    """Yield the items, and let the event loop run after each STEP_S of the caller's work. State may change between items.
 
-    Loops with the same `turns` take their steps in turn, so that many delay a request no more than one."""
+    Loops that share the lock `turns` take turns, so that together they delay a request no more than a single loop would.
+    """
     ends_s = time.monotonic() + STEP_S
     for item in items:
         if time.monotonic() > ends_s:

@@ -1,6 +1,6 @@
 """Divides the work of a command among processes that never talk to each other: `--part I/N`.
 
-A hash of an item's key decides who owns it. So neither the order of a listing nor the other items matter, and a part that runs
+A hash of an item's key decides its part. So neither the order of a listing nor the other items matter, and a part that runs
 again, later or on another machine, gets the same items. Parts of different releases may run together: never change the hash.
 """
 
@@ -23,11 +23,11 @@ class Part:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse `I/N`. Raises ClientError."""
-        found = re.fullmatch(r"(\d{1,9})/(\d{1,9})", text, re.ASCII)
-        if found is None or int(found[1]) >= int(found[2]):
+        match = re.fullmatch(r"(\d{1,9})/(\d{1,9})", text, re.ASCII)
+        if match is None or int(match[1]) >= int(match[2]):
             advice = "write I/N with I from 0 to N - 1: the three parts of a job are 0/3, 1/3 and 2/3"
             raise ClientError(f"{text[:40]!r} is not a part; {advice}", exit_code=ExitCode.USAGE)
-        return cls(int(found[1]), int(found[2]))
+        return cls(int(match[1]), int(match[2]))
 
     def owns(self, key: bytes) -> bool:
         """Whether this part owns the key. Exactly one of the `count` parts does."""

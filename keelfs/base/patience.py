@@ -1,4 +1,4 @@
-"""Repeats a blocking call of a command while its failure may be temporary."""
+"""Retries a command's blocking call while its failure may be temporary."""
 
 from __future__ import annotations
 
@@ -13,14 +13,18 @@ T = TypeVar("T")
 
 
 def patiently(call: Callable[[], T], limit_s: float, *, errno: int = 0, tell: Callable[[ClientError], None] | None = None) -> T:
-    """Repeat an idempotent call every second while the cluster is unavailable, or else while it refuses with `errno`."""
-    until_s = time.monotonic() + limit_s
+    """Retry an idempotent call every second, for up to `limit_s`.
+
+    If `errno` is given, retry on that error, and otherwise while the cluster is unavailable. `tell` is called with each error
+    that is retried.
+    """
+    deadline_s = time.monotonic() + limit_s
     while True:
         try:
             return call()
         except ClientError as error:
-            may_pass = error.errno == errno if errno else error.exit_code == ExitCode.UNAVAILABLE
-            if not may_pass or time.monotonic() > until_s:
+            is_transient = error.errno == errno if errno else error.exit_code == ExitCode.UNAVAILABLE
+            if not is_transient or time.monotonic() > deadline_s:
                 raise
             if tell is not None:
                 tell(error)

@@ -1,4 +1,4 @@
-"""os.pidfd_open for every build of Python. conda's is built for an old kernel, and lacks it."""
+"""A portable os.pidfd_open. Conda's Python is built for an old kernel, and lacks the function."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _SYSTEM_CALL: Final = 434  # on all architectures
 
 
 def pidfd_open(pid: int) -> int:
-    """A descriptor that becomes readable when the process ends. Raises ProcessLookupError."""
+    """Return a descriptor that becomes readable when the process exits. Raises ProcessLookupError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     from keelfs.base import libc  # ctypes is slow to import

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 
 def plain(text: str, keep: str = "") -> str:
-    """Escape everything unprintable except the characters in `keep`: control characters, changes of the writing direction, and
-    bytes that are not UTF-8."""
+    """Escape all unprintable characters that are not in `keep`.
+
+    This covers control characters, bidirectional overrides, and bytes that are not valid UTF-8.
+    """
     if text.isprintable():
         return text
-    return "".join(one if one.isprintable() or one in keep else ascii(one)[1:-1] for one in text)
+    return "".join(char if char.isprintable() or char in keep else ascii(char)[1:-1] for char in text)

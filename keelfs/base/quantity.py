@@ -7,12 +7,12 @@ from collections.abc import Callable
 from fractions import Fraction
 from typing import Final
 
-#: What a field for a number holds, here and on the wire.
+#: The largest value of a numeric field, in memory and on the wire.
 _NUMBER_MAX: Final = (1 << 63) - 1
 _DIGITS_MAX: Final = 100
-#: Longer than any limit of time, and still a time that timers take.
+#: Longer than any useful timeout, but still within the range that timers accept.
 _DURATION_MAX_S: Final = float((1 << 32) - 1)
-#: Other tools count in MiB, GiB or megabits, so a smaller number without a unit hardly means bytes.
+#: Other tools count in MiB, GiB or megabits, so a smaller number without a unit is unlikely to mean bytes.
 _BARE_BYTES_MIN: Final = 1_000_000
 
 _SIZE: Final = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([kmgtp]?)(i?b?)\s*$", re.IGNORECASE)
@@ -23,7 +23,7 @@ _SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def _usage_error(message: str) -> Exception:
-    import typer  # here: the Python API must not load it
+    import typer  # imported late, because the Python API must not load it
 
     return typer.BadParameter(message)
 
@@ -33,11 +33,11 @@ def parse_size(text: str, error: Callable[[str], Exception] = _usage_error) -> i
     match = _SIZE.match(text)
     if match is None:
         raise error(f"{text!r} is not a size; write for example 4MiB, 300M or 0")
-    return _whole(text, match[1], 1024 ** _POWER[match[2].lower()], error)
+    return _scaled(text, match[1], 1024 ** _POWER[match[2].lower()], error)
 
 
 def parse_large_size(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
-    """Parse a size for which a few bytes make no sense, such as a quota, a cache or a rate. Raises a usage error."""
+    """Parse a large size, such as a quota or a rate. Raises a usage error, also for a small number without a unit."""
     size, number = parse_size(text, error), text.strip()
     if number[-1].isdigit() and 0 < Fraction(number) < _BARE_BYTES_MIN:
         raise error(f"{number} would be bytes; add a unit, as in {number}MiB, {number}GiB or {number}B")
@@ -45,14 +45,14 @@ def parse_large_size(text: str, error: Callable[[str], Exception] = _usage_error
 
 
 def parse_count(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
-    """How many of something: `1M` is a million, `1Mi` 2^20. Raises a usage error."""
+    """Parse a count: `1M` is a million, and `1Mi` is 2^20. Raises a usage error."""
     match = _COUNT.match(text)
     if match is None:
         raise error(f"{text!r} is not a count; write for example 1M, 20k or 0")
-    return _whole(text, match[1], (1024 if match[3] else 1000) ** _POWER[match[2].lower()], error)
+    return _scaled(text, match[1], (1024 if match[3] else 1000) ** _POWER[match[2].lower()], error)
 
 
-def _whole(text: str, digits: str, unit: int, error: Callable[[str], Exception]) -> int:
+def _scaled(text: str, digits: str, unit: int, error: Callable[[str], Exception]) -> int:
     """Multiply a decimal number by its unit exactly, which a float cannot do beyond 2^53."""
     number = int(Fraction(digits) * unit) if len(digits) <= _DIGITS_MAX else _NUMBER_MAX + 1
     if number > _NUMBER_MAX:
@@ -72,7 +72,7 @@ def parse_duration(text: str, error: Callable[[str], Exception] = _usage_error) 
 
 
 def parse_long_duration(text: str) -> float:
-    """Parse a duration for which a bare number may mean hours or days, such as a retention. Raises a usage error."""
+    """Parse a long duration, such as a retention, into seconds. Raises a usage error, also if a unit is missing."""
     seconds, number = parse_duration(text), text.strip()
     if seconds and number[-1].isdigit():
         raise _usage_error(f"{number} would be seconds; add a unit, as in {number}d, {number}h or {number}s")

@@ -12,7 +12,7 @@ _STEP_NS: Final = 10_000_000
 
 
 class Pace:
-    """Limits the total rate of all who use it, in bytes per second; 0 = unlimited. Thread-safe."""
+    """A thread-safe rate limiter, in bytes per second across all callers. A rate of 0 is unlimited."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class Pace:
 
 
 class CpuShare:
-    """Limits the threads that use it to a share of one core, in total. They compete with the event loop for the interpreter."""
+    """Limits background threads to a fraction of one core in total, because they compete with the event loop for the GIL."""
 
     def __init__(self, share: float) -> None:
         self._pace = Pace(int(share * 1e9))  # nanoseconds in place of bytes
@@ -48,12 +48,12 @@ class CpuShare:
     def working(self) -> Iterator[Callable[[], None]]:
         """Charge the block's CPU time to the share. Yields a function to call between steps, which may pause the thread.
         A short block pauses only once, so it does not queue behind every step of a long one."""
-        paid_ns = time.thread_time_ns()
+        charged_ns = time.thread_time_ns()
 
-        def pause(least_ns: int = _STEP_NS) -> None:
-            nonlocal paid_ns
-            if (used_ns := time.thread_time_ns() - paid_ns) >= least_ns:
-                paid_ns += used_ns
+        def pause(min_ns: int = _STEP_NS) -> None:
+            nonlocal charged_ns
+            if (used_ns := time.thread_time_ns() - charged_ns) >= min_ns:
+                charged_ns += used_ns
                 self._pace.take(used_ns)
 
         try:

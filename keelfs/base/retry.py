@@ -22,11 +22,11 @@ class RetryPolicy:
     first_s: float
     max_s: float
     growth: float = 2.0
-    #: Each delay is shortened at random by up to this fraction, so that those who failed together do not retry together.
+    #: Each delay is randomly shortened by up to this fraction, so that clients that failed together do not retry together.
     jitter: float = 0.0
-    #: So many retries come first, without any delay.
+    #: The number of initial retries without a delay.
     immediate: int = 0
-    #: Counts from the start or the reset of a `Backoff`.
+    #: The total time allowed, from the creation or reset of a `Backoff`.
     deadline_s: float = math.inf
 
     def delay_s(self, retries: int) -> float:

@@ -1,6 +1,6 @@
 """Lets a long command resume: `--resume DIR` keeps the result of each finished step, and a later run reads it back.
 
-    DIR/keelfs-progress/STEP         one line of JSON for each result. It gets this name when it is complete and durable
+    DIR/keelfs-progress/STEP         one line of JSON per result; renamed into place once complete and durable
     DIR/keelfs-progress/STEP.files/  large files of a step
 
 The results decide what gc deletes, so only the user may have access to them.
@@ -35,13 +35,13 @@ class SavedSteps:
     """Saves the results of steps in `directory`, if any. Forked processes may run different steps. Raises ClientError."""
 
     directory: Path | None = None
-    name: str = ""  # the path by which the user knows the directory
+    name: str = ""  # the directory's path for messages
 
     def has(self, step: str) -> bool:
         return self.directory is not None and (self.directory / step).exists()
 
     def once(self, step: str, work: Callable[[], Iterable[Any]]) -> Iterator[Any]:
-        """What `work` yields now, or has yielded in an earlier run."""
+        """Return a step's saved results, running `work` first unless an earlier run has finished the step."""
         if self.directory is None:
             return iter(work())
         if not self.has(step):
@@ -49,11 +49,11 @@ class SavedSteps:
         return self.load(step)
 
     def save(self, step: str, results: Iterable[Any]) -> None:
-        """Save a step's results durably. They must fit into JSON, and tuples come back as lists."""
+        """Save a step's results durably. They must be JSON-serializable, and tuples come back as lists."""
         if self.directory is None:
             return
         with _explained(self.name), open(draft := self.directory / f".{step}", "w", encoding="ascii") as file:
-            file.writelines(json.dumps(one) + "\n" for one in results)
+            file.writelines(json.dumps(result) + "\n" for result in results)
             file.write(_END)
             file.flush()
             os.fsync(file.fileno())
@@ -61,20 +61,20 @@ class SavedSteps:
             sync_directory(self.directory)
 
     def load(self, step: str) -> Iterator[Any]:
-        """The results of a step that this `has`."""
+        """Yield the saved results of a finished step."""
         assert self.directory is not None
         with _explained(self.name), open(self.directory / step, encoding="ascii") as file:
             try:
                 yield from map(json.loads, iter(file.readline, _END))
-            except ValueError as error:  # also at the end of a file that was cut
+            except ValueError as error:  # also raised at the end of a truncated file
                 raise ClientError(f"{self.name}/{step} is damaged; delete {self.name} to start over") from error
 
     @contextmanager
     def files(self, step: str) -> Iterator[Path]:
-        """A directory for the files of one step. It is empty unless the step has finished."""
+        """Yield a directory for the files of one step. It is empty unless the step has finished."""
         if self.directory is None:
-            with tempfile.TemporaryDirectory(prefix="keelfs-") as made:
-                yield Path(made)
+            with tempfile.TemporaryDirectory(prefix="keelfs-") as temporary:
+                yield Path(temporary)
             return
         path = self.directory / f"{step}.files"
         if not self.has(step):
@@ -87,7 +87,7 @@ class SavedSteps:
         """Delete the saved steps once the command has its result, so that the next run starts over."""
         if self.directory is not None:
             with _explained(self.name):
-                (self.directory / _TASK).unlink()  # first: what is left without it is never used
+                (self.directory / _TASK).unlink()  # first, because leftovers without the task file are never used
             shutil.rmtree(self.name, ignore_errors=True)
 
 
@@ -96,31 +96,39 @@ UNSAVED: Final = SavedSteps()
 
 @contextmanager
 def saved_steps(parent: Path | None, task: object, say: Callable[[str], None]) -> Iterator[SavedSteps]:
-    """Open the saved steps in `parent`. `task`: everything on which the results depend, for JSON. Raises ClientError, also if
-    `parent` is in use, or has the steps of another task."""
+    """Open and lock the saved steps in `parent`.
+
+    `task` is a JSON-serializable description of everything that the results depend on. Raises ClientError, including if
+    `parent` is in use or holds the steps of a different task.
+    """
     if parent is None:
         yield UNSAVED
         return
-    directory, wanted = parent / FOLDER, json.dumps([__version__, task])
+    directory = parent / FOLDER
+    current_task = json.dumps([__version__, task])
     with ExitStack() as stack:
         with _explained(directory):
             directory.mkdir(0o700, parents=True, exist_ok=True)
-            stack.callback(os.close, fd := os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW))
+            fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            stack.callback(os.close, fd)
             _lock(directory, fd)
-            steps = SavedSteps(opened := Path(f"/proc/self/fd/{fd}"), str(directory))  # the owner of `parent` could swap it
-            if not (resumes := steps.has(_TASK)):
-                for leftover in filter(Path.is_file, opened.iterdir()):
+            # Use the descriptor from here on, because the owner of `parent` could swap the directory.
+            fd_path = Path(f"/proc/self/fd/{fd}")
+            steps = SavedSteps(fd_path, str(directory))
+            resumes = steps.has(_TASK)
+            if not resumes:
+                for leftover in filter(Path.is_file, fd_path.iterdir()):
                     leftover.unlink()
-        found, began = steps.once(_TASK, lambda: [wanted, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"])
-        if found != wanted:
-            why = f"{directory} belongs to another run, of {began}: its command, options, volumes, stores or release differ"
-            raise ClientError(f"{why}; delete the directory, or give --resume another one", exit_code=ExitCode.USAGE)
+        saved_task, began = steps.once(_TASK, lambda: [current_task, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"])
+        if saved_task != current_task:
+            message = f"{directory} belongs to another run, of {began}: its command, options, volumes, stores or release differ"
+            raise ClientError(f"{message}; delete the directory, or give --resume another one", exit_code=ExitCode.USAGE)
         if resumes:
             say(f"resuming the run of {began}; to start over, delete {directory}")
         try:
             yield steps
         except ClientError as error:
-            error.args = (str(error).replace(f"{opened}/", f"{directory}/"),)
+            error.args = (str(error).replace(f"{fd_path}/", f"{directory}/"),)
             raise
         except KeyboardInterrupt:
             say(f"the progress is saved in {directory}; repeat the command to continue")
@@ -128,7 +136,7 @@ def saved_steps(parent: Path | None, task: object, say: Callable[[str], None]) -
 
 
 def _lock(directory: Path, fd: int) -> None:
-    if (found := os.fstat(fd)).st_uid != os.geteuid() or found.st_mode & 0o077:
+    if (status := os.fstat(fd)).st_uid != os.geteuid() or status.st_mode & 0o077:
         raise ClientError(f"other users have access to {directory}; delete it, or give --resume another directory")
     if not try_lock(fd):
         raise ClientError(f"another command or one of its processes uses {directory}; wait until it has ended")

@@ -1,4 +1,4 @@
-"""Tasks on the event loop: how to own them, and how to end them."""
+"""Ownership and cancellation of asyncio tasks."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ F = TypeVar("F", bound=asyncio.Future[Any])
 
 
 class BackgroundTasks:
-    """Owns tasks until they end: the event loop refers to its tasks only weakly. Unlike in a TaskGroup, a task that fails ends
-    no other task. Its error goes to the loop's exception handler, which logs it. Leaving `async with` closes them.
+    """Keeps tasks alive until they finish, because the event loop holds only weak references to them.
 
-    Prefer this to a bare task: cancelling one that has failed already discards its error without a word.
+    Unlike in a TaskGroup, a failed task does not cancel the others. Its error goes to the loop's exception handler, which logs
+    it. Leaving `async with` cancels all tasks and waits for them.
 
-    `awaited`: somebody awaits each task and handles its error, so it is not reported here.
+    Prefer this to a bare task, whose error is silently lost if it is cancelled after it has failed. Set `awaited` if callers
+    await each task and handle its error, which is then not logged here.
     """
 
     def __init__(self, *, awaited: bool = False) -> None:
@@ -42,14 +43,14 @@ class BackgroundTasks:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a task has yet to end. One that has ended counts in `len` until the loop's next iteration."""
+        """Whether any task is unfinished. In contrast, `len` counts a finished task until the loop's next iteration."""
         return not all(task.done() for task in self._tasks)
 
     def start(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
         return self.add(asyncio.get_running_loop().create_task(work, name=name))
 
     def add(self, task: F) -> F:
-        """Own a task that exists already, and return it."""
+        """Take ownership of an existing task, and return it."""
         self._tasks.add(task)
         task.add_done_callback(self._ended)
         return task
@@ -74,7 +75,7 @@ class BackgroundTasks:
 
 
 class SharedTasks(dict[K, asyncio.Task[T]]):
-    """The running tasks by key, for work that must not run twice at a time. Only those who await a task learn of its error."""
+    """Running tasks by key, for work that must not run twice concurrently. Errors go only to callers that await the task."""
 
     def start(self, key: K, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         assert key not in self
@@ -85,7 +86,7 @@ class SharedTasks(dict[K, asyncio.Task[T]]):
     def _ended(self, key: K, task: asyncio.Task[T]) -> None:
         del self[key]
         if not task.cancelled():
-            task.exception()
+            task.exception()  # mark the error as retrieved, so that asyncio does not log it
 
 
 def keep_running(stack: AsyncExitStack, work: Coroutine[Any, Any, object]) -> None:
@@ -95,7 +96,7 @@ def keep_running(stack: AsyncExitStack, work: Coroutine[Any, Any, object]) -> No
 
 
 async def run_together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
-    """Run each in a task, and wait for all. The first error cancels the others, and is raised as it is, not in a group."""
+    """Run the coroutines concurrently. The first error cancels the rest, and is raised without an ExceptionGroup."""
     tasks = [asyncio.create_task(work) for work in works]
     try:
         await asyncio.gather(*tasks)
@@ -117,9 +118,9 @@ async def on_own_stack(work: Coroutine[Any, Any, T]) -> T:
     return await asyncio.create_task(work)
 
 
-async def result_of(found: T | Awaitable[T]) -> T:
-    """Await a result if it is awaitable, for calls that return it at once if they need not wait."""
-    return await found if isinstance(found, Awaitable) else found
+async def result_of(value: T | Awaitable[T]) -> T:
+    """Return `value`, awaiting it first if it is awaitable. This is for calls that return directly when they need not wait."""
+    return await value if isinstance(value, Awaitable) else value
 
 
 def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
@@ -135,6 +136,6 @@ def in_daemon_thread(function: Callable[[], T]) -> asyncio.Future[T]:
 
     try:
         threading.Thread(target=run, name="keelfs-call", daemon=True).start()
-    except RuntimeError:  # early releases of Python 3.12 start no thread at exit
+    except RuntimeError:  # early releases of Python 3.12 cannot start threads at exit
         run()
     return asyncio.wrap_future(outcome)

@@ -19,7 +19,7 @@ from keelfs.base.printable import plain
 if TYPE_CHECKING:  # slow to import, and most commands show no bar
     from rich.progress import ProgressColumn
 
-#: How wide a table may be that goes into a file or a pipe: nothing is wrapped there.
+#: The table width for files and pipes, large enough that nothing wraps.
 TABLE_COLUMNS: Final = 10_000
 _GAP: Final = "  "
 _INDENT: Final = "    "
@@ -29,7 +29,7 @@ err = Console(stderr=True, highlight=False, soft_wrap=True, emoji=False)
 
 
 def table_width() -> int:
-    """The columns that a table may use."""
+    """Return the width available to a table, in characters."""
     return out.width if out.is_terminal else TABLE_COLUMNS
 
 
@@ -38,13 +38,13 @@ def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[obje
     headings, *cells = zip(*map(_padded, zip_longest(columns, *rows, fillvalue="")), strict=True)
     if out.is_terminal:
         width = out.width
-        shown = headings[: _fitting(headings, width)]
-        lines = [line for row in cells for line in _folded(headings, row, _fitting(row[: len(shown)], width), width)]
+        visible_headings = headings[: _fitting(headings, width)]
+        lines = [line for row in cells for line in _folded(headings, row, _fitting(row[: len(visible_headings)], width), width)]
     else:
-        shown, lines = headings, list(map(_line, cells))
+        visible_headings, lines = headings, list(map(_line, cells))
     if title:
         out.print(Text(plain(title)))
-    out.print(Text(_line(shown), "bold"))
+    out.print(Text(_line(visible_headings), "bold"))
     out.print(Segments([Segment("\n".join([*lines, ""]))]))
 
 
@@ -59,22 +59,22 @@ def _fitting(cells: Sequence[str], width: int) -> int:
 
 def _folded(headings: Sequence[str], row: Sequence[str], count: int, width: int) -> list[str]:
     """Lay out a row with `count` cells in their columns. Only a cell that is longer than a line is wrapped, at its spaces."""
-    below: list[str] = []
+    overflow: list[str] = []
     for heading, cell in zip(headings[count:], row[count:], strict=True):
         if not cell.strip():
             continue
         text = f"{heading.strip()}: {cell.rstrip()}".removeprefix(": ")
-        if below and cell_len(below[-1] + _GAP + text) <= width:
-            below[-1] += _GAP + text
+        if overflow and cell_len(overflow[-1] + _GAP + text) <= width:
+            overflow[-1] += _GAP + text
         else:
             parts = textwrap.wrap(text, max(width - len(_INDENT), 1), break_long_words=False, break_on_hyphens=False)
-            below += [(_INDENT if cell_len(_INDENT + part) <= width else "") + part for part in parts]
-    return [_line(row[:count]), *below]
+            overflow += [(_INDENT if cell_len(_INDENT + part) <= width else "") + part for part in parts]
+    return [_line(row[:count]), *overflow]
 
 
 def _padded(column: Sequence[object]) -> list[str]:
     cells = list(map(str, column))
-    if (whole := "".join(cells)).isascii() and whole.isprintable():
+    if (text := "".join(cells)).isascii() and text.isprintable():
         width = max(map(len, cells))
         return [cell.ljust(width) for cell in cells]
     cells = list(map(plain, cells))
@@ -84,21 +84,23 @@ def _padded(column: Sequence[object]) -> list[str]:
 
 @contextlib.contextmanager
 def progress(
-    description: str, total: int | None = 0, so_far: ProgressColumn | None = None, *more: ProgressColumn
+    description: str, total: int | None = 0, so_far: ProgressColumn | None = None, *extra_columns: ProgressColumn
 ) -> Iterator[Callable[..., None]]:
-    """Show a bar on stderr, if that is a terminal. `total` is None if it is unknown. Yields a function for any thread, which
-    takes `completed` or `advance`, and `total`."""
+    """Show a progress bar on stderr, if that is a terminal. `total` is None if it is unknown.
+
+    Yields a thread-safe update function with the keywords `completed` or `advance`, and `total`.
+    """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
     label = TextColumn(plain(description).replace("{", "{{").replace("}", "}}"), markup=False)
-    columns = (label, BarColumn(), so_far or MofNCompleteColumn(), TimeRemainingColumn(), *more)
+    columns = (label, BarColumn(), so_far or MofNCompleteColumn(), TimeRemainingColumn(), *extra_columns)
     with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as bar:
         yield partial(bar.update, bar.add_task(description, total=total))
 
 
 @contextlib.contextmanager
 def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, int], None]]:
-    """Show a progress bar for bytes. Yields a function that takes how many more there are, and the expected total."""
+    """Show a progress bar for bytes. Yields a function that takes (increment, expected total)."""
     from rich.progress import DownloadColumn
 
     with progress(description, total, DownloadColumn(binary_units=True)) as update:
@@ -107,14 +109,17 @@ def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, i
 
 @contextlib.contextmanager
 def count_progress(description: str) -> Iterator[Callable[[int, int], None]]:
-    """Show a progress bar for a count. Yields a function that takes how many more there are, and the expected total."""
+    """Show a progress bar for a count. Yields a function that takes (increment, expected total)."""
     with progress(description) as update:
         yield lambda count, total: update(advance=count, total=total)
 
 
 @contextlib.contextmanager
 def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
-    """Show a progress bar with bytes and their rate. `total` is None if it is unknown. Any thread may call the function."""
+    """Show a progress bar for bytes, with their rate. Yields a thread-safe function that takes an increment.
+
+    `total` is None if it is unknown.
+    """
     from rich.progress import DownloadColumn, TransferSpeedColumn
 
     with progress(description, total, DownloadColumn(binary_units=True), TransferSpeedColumn()) as update:

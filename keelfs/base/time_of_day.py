@@ -1,4 +1,4 @@
-"""The time of day as files get it, on the leader and on a mount."""
+"""Chooses file timestamps from the wall clock, on the leader and on mounts."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ JUMP_NS: Final = 10_000_000_000
 
 
 def following(last_ns: int, read_ns: int) -> int:
-    """The time to use after `last_ns`, when the clock reads `read_ns`. It is later than `last_ns`, so that changes keep their
-    order, unless the clock has jumped back: waiting for it would make a wrong clock outlast its correction."""
+    """Return the next timestamp after `last_ns`, given the clock reading `read_ns`.
+
+    Timestamps increase, so that changes keep their order, unless the clock has jumped back. Ignoring such a jump would keep
+    timestamps wrong long after the clock was corrected.
+    """
     return last_ns + 1 if 0 <= last_ns - read_ns <= JUMP_NS else read_ns

@@ -19,7 +19,7 @@ class IdRange(NamedTuple):
 
 
 def id_ranges(pid: int | Literal["self"], table: str) -> list[IdRange] | None:
-    """A process's "uid_map" or "gid_map". None if the process is not visible, or the kernel has no user namespaces."""
+    """Return a process's "uid_map" or "gid_map", or None if the process is invisible or user namespaces are unsupported."""
     try:
         lines = Path(f"/proc/{pid}/{table}").read_bytes().splitlines()
     except OSError:
@@ -34,10 +34,11 @@ def has_host_ids() -> bool:
 
 
 def outer_user() -> tuple[int, int] | None:
-    """The uid and gid that this process has outside its rootless namespace. None if it is in none.
+    """Return this process's uid and gid outside its rootless namespace, or None if it is not in one.
 
-    A rootless namespace, as `unshare -Ur` makes, maps this process's ID alone to a plain user. One that maps it as part of a
-    range, such as a pod's, counts as a machine with users of its own."""
+    A rootless namespace, as from `unshare -Ur`, maps this process's ID individually to a plain user. A namespace that maps it
+    as part of a range, such as a pod's, is treated as a machine with its own users.
+    """
     uid, gid = _outer_id("uid_map", os.geteuid()), _outer_id("gid_map", os.getegid())
     return (uid, gid) if uid and gid is not None else None
 
@@ -48,7 +49,7 @@ def own_user() -> tuple[int, int]:
 
 
 def own_groups() -> list[int]:
-    """The supplementary groups that go with `own_user`. A rootless namespace hides their numbers, so it has none."""
+    """Return the supplementary groups of `own_user`. The list is empty in a rootless namespace, which hides their IDs."""
     return [] if outer_user() else os.getgroups()
 
 
@@ -66,5 +67,8 @@ def _subordinate_ranges(table: Path, _changed_ns: int) -> list[tuple[bytes, rang
 
 
 def _outer_id(table: str, number: int) -> int | None:
-    """What an ID of this process is outside, if it is mapped alone."""
-    return next((one.outside for one in id_ranges("self", table) or () if (one.inside, one.size) == (number, 1)), None)
+    """Return the ID in the parent namespace to which `number` maps, or None unless it is mapped individually."""
+    return next(
+        (id_range.outside for id_range in id_ranges("self", table) or () if (id_range.inside, id_range.size) == (number, 1)),
+        None,
+    )

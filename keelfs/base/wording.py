@@ -9,13 +9,13 @@ _SECONDS_IN_400_YEARS = 146097 * 86400
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 
-def counted(count: int, one: str, many: str) -> str:
+def counted(count: int, singular: str, plural: str) -> str:
     """A count with its noun: `1 file`, `2 files`."""
-    return f"{count} {one if count == 1 else many}"
+    return f"{count} {singular if count == 1 else plural}"
 
 
 def size_text(size: int) -> str:
-    """Bytes as people read them: 4096 -> '4 KiB'."""
+    """Format a size in bytes: 4096 -> '4 KiB'."""
     value = float(size)
     for unit in _UNITS:
         if value < 1024 or unit == _UNITS[-1]:
@@ -25,19 +25,19 @@ def size_text(size: int) -> str:
 
 
 def duration_text(seconds: float) -> str:
-    """A latency as people read it: '0.025 ms', '1.2 ms', '40 ms', '1.5 s'."""
+    """Format a latency: '0.025 ms', '1.2 ms', '40 ms', '1.5 s'."""
     value, unit = (seconds, "s") if seconds >= 0.9995 else (seconds * 1000, "ms")
     decimals = sum(0 < value < limit for limit in (9.95, 0.995, 0.0995))
     return f"{value:,.{decimals}f} {unit}"
 
 
 def rate_text(per_s: float) -> str:
-    """Events in a second, without the unit: '0.5', '12,346'."""
+    """Format a rate per second, without the unit: '0.5', '12,346'."""
     return f"{per_s:,.0f}" if abs(per_s) >= 10 or not per_s else f"{per_s:.1f}"
 
 
 def age_text(age_s: int) -> str:
-    """A duration for users, in the largest unit that is at least 2."""
+    """Format a duration in the largest unit that gives a value of at least 2."""
     for seconds, unit in ((86400, "days"), (3600, "hours"), (60, "minutes")):
         if age_s >= 2 * seconds:
             return f"{age_s // seconds} {unit}"
@@ -45,7 +45,7 @@ def age_text(age_s: int) -> str:
 
 
 def time_text(ns: int) -> str:
-    """Nanoseconds since the epoch as people read them, in UTC. Any year: a file may have any time."""
+    """Format nanoseconds since the epoch in UTC. Any year works, because files can have arbitrary timestamps."""
     seconds, rest = divmod(ns, 10**9)
     # datetime ends at the year 9999, but the calendar repeats every 400 years.
     cycles, seconds = divmod(seconds, _SECONDS_IN_400_YEARS)

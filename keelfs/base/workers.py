@@ -1,8 +1,8 @@
 """Threads that make blocking calls for an event loop.
 
-The data path uses them in place of a ThreadPoolExecutor for two reasons. A thread that hangs on a disk does not keep the
-process from ending. And they wake each other without the interpreter lock: Python's queues and `call_soon_threadsafe` hold it
-during that system call, which takes longer than all the rest of a call.
+The data path uses them instead of a ThreadPoolExecutor for two reasons. First, a thread that hangs on a disk does not keep the
+process from exiting. Second, wakeups release the GIL. Python's queues and `call_soon_threadsafe` hold it during that system
+call, which is the most expensive part of a call.
 """
 
 from __future__ import annotations
@@ -38,46 +38,46 @@ def in_worker() -> bool:
 
 
 class Workers:
-    """Starts up to `most` threads as calls need them. Calls begin in their order. Use the methods on the event loop."""
+    """A pool that starts up to `most` threads on demand. Calls start in FIFO order. Use its methods on the event loop."""
 
     def __init__(self, name: str, most: int) -> None:
         self._name = name
-        self._most = most
+        self._threads_max = most
         self._jobs: deque[tuple[Callable[..., object], tuple[Any, ...]] | None] = deque()
         self._threads: list[threading.Thread] = []
-        #: Has an item for each thread that waits for `_wakeups` and has not been woken. A deque counts without a lock.
+        #: One item per thread that waits on `_wakeups` and has not been woken. The deque serves as an atomic counter.
         self._idle: deque[bool] = deque()
         self._wakeups = _Semaphore()
         _libc.sem_init(self._wakeups, 0, 0)
         self._is_closed = False
 
     def run(self, call: Callable[[*Arguments], T], *arguments: *Arguments) -> asyncio.Future[T]:
-        """The result of a call. Cancelling the future skips the call if that has not begun."""
+        """Run a call in a thread, and return its future. Cancelling the future skips a call that has not started."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[T] = loop.create_future()
         self.send(_Outcomes.of(loop).produce, future, call, arguments)
         return future
 
     def send(self, call: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
-        """Make a call whose result nobody needs; an exception is logged. Raises RuntimeError after `close`."""
+        """Run a call in a thread, discarding its result and logging any exception. Raises RuntimeError after `close`."""
         if self._is_closed:
             raise RuntimeError(f"the {self._name} threads have been stopped")
         self._jobs.append((call, arguments))
         if self._take_idle():
             _libc.sem_post(self._wakeups)
-        elif len(self._threads) < self._most and not self._grow():
+        elif len(self._threads) < self._threads_max and not self._grow():
             self._jobs.pop()
             call(*arguments)
 
     def close(self) -> None:
-        """Let the threads end after the calls that they have been given. Does not wait."""
+        """Let the threads exit after the queued calls. Does not wait."""
         self._is_closed = True
         for _ in self._threads:
             self._jobs.append(None)
             _libc.sem_post(self._wakeups)
 
     def join(self) -> None:
-        """Block until the threads have ended, after `close`."""
+        """Block until the threads have exited, after `close`."""
         for thread in self._threads:
             thread.join()
 
@@ -88,7 +88,10 @@ class Workers:
             return False
 
     def _grow(self) -> bool:
-        """Try to add a thread. False if the pool has none at all: the process has too many, or early Python 3.12 is exiting."""
+        """Try to add a thread, and return whether the pool has any.
+
+        Starting one fails at the process's thread limit, and during exit in early releases of Python 3.12.
+        """
         thread = _Worker(target=self._work, name=self._name, daemon=True)
         with contextlib.suppress(RuntimeError):
             thread.start()
@@ -101,7 +104,7 @@ class Workers:
                 job[0](*job[1])
             except Exception:
                 _log.exception("a call in the background failed", thread=self._name)
-            del job  # free its buffers now: the next job may be long in coming
+            del job  # free its buffers before waiting for the next job
 
     def _next_job(self) -> tuple[Callable[..., object], tuple[Any, ...]] | None:
         while True:
@@ -109,13 +112,14 @@ class Workers:
                 return self._jobs.popleft()
             except IndexError:
                 self._idle.append(True)
-            if not (self._jobs and self._take_idle()):  # a job that came just now has woken nobody
+            # Check again: a job queued just before this thread became idle has posted no wakeup.
+            if not (self._jobs and self._take_idle()):
                 while _libc.sem_wait(self._wakeups):  # interrupted by a signal
                     pass
 
 
 class _Outcomes:
-    """Brings the outcomes of calls to one event loop. It lives as long as the loop, or as a call that is under way."""
+    """Delivers the outcomes of calls to one event loop. The loop and any running calls keep it alive."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._ready: deque[tuple[asyncio.Future[Any], object, Exception | None]] = deque()
@@ -127,10 +131,10 @@ class _Outcomes:
 
     @classmethod
     def of(cls, loop: asyncio.AbstractEventLoop) -> _Outcomes:
-        found = _outcomes.get(id(loop))
-        if found is None:
-            found = _outcomes[id(loop)] = cls(loop)
-        return found
+        outcomes = _outcomes.get(id(loop))
+        if outcomes is None:
+            outcomes = _outcomes[id(loop)] = cls(loop)
+        return outcomes
 
     def produce(self, future: asyncio.Future[T], call: Callable[..., T], arguments: tuple[Any, ...]) -> None:
         """Run a call in a worker thread, and queue its outcome for the loop."""
@@ -140,7 +144,7 @@ class _Outcomes:
             self._ready.append((future, call(*arguments), None))
         except BaseException as error:
             self._ready.append((future, None, _for_future(error)))
-        del future  # an error's traceback has this frame, and would keep the call's buffers in a cycle
+        del future  # an error's traceback refers to this frame, and the cycle would keep the call's buffers alive
         if not self._is_signalled:
             self._is_signalled = True
             os.eventfd_write(self._fd, 1)
@@ -148,7 +152,7 @@ class _Outcomes:
     def _deliver(self) -> None:
         with contextlib.suppress(BlockingIOError):
             os.eventfd_read(self._fd)
-        self._is_signalled = False  # first: later outcomes signal again
+        self._is_signalled = False  # reset before draining, so that a later outcome signals again
         while self._ready:
             future, result, error = self._ready.popleft()
             if future.done():
@@ -160,7 +164,7 @@ class _Outcomes:
 
 
 def _for_future(error: BaseException) -> Exception:
-    """Wrap what a future or its caller cannot handle in a RuntimeError: StopIteration, or a Rust library's panic."""
+    """Wrap errors that a future cannot deliver, such as StopIteration or a Rust library's panic, in a RuntimeError."""
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error
     wrapped = RuntimeError(f"a call in a thread has raised {error!r}")
@@ -168,5 +172,5 @@ def _for_future(error: BaseException) -> Exception:
     return wrapped
 
 
-#: By the id of their loop, which owns them through its reader.
+#: Keyed by `id(loop)`. The loop keeps each value alive through its reader callback.
 _outcomes: Final[weakref.WeakValueDictionary[int, _Outcomes]] = weakref.WeakValueDictionary()

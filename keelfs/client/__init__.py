@@ -21,5 +21,5 @@ Each row imports only from the rows below it:
 A read goes from `FileIo.read` (files/file_io.py) to `Reader.read` (data/reader.py), which finds the blocks, and on to
 `BlockSource` (data/block_source.py). That tries memory, and then the chain of tiers (blocks/tier.py).
 A write goes from `FileIo.write` to `Writer` (data/writer.py), and its blocks to `Uploader` (data/uploader.py).
-A cached stat ends in `Attributes.getattr` (files/attributes.py), a cached lookup in `Namespace.lookup` (files/namespace.py).
+A cached stat is served by `Attributes.getattr` (files/attributes.py), a lookup by `Namespace.lookup` (files/namespace.py).
 """

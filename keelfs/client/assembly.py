@@ -1,10 +1,11 @@
-"""Assembles the parts that every client has: a mount (mount.py) and the Python API (keelfs/api/).
+"""Assembles the parts that all clients share: mounts (mount.py) and the Python API (keelfs/api/).
 
     FileSystem -> MetaClient -> server
         |
         +-> DataPath -> ObjectStore
 
-Call the public functions in their order here. `stack` shuts the parts down in the reverse order. All raise ClientError.
+Call the public functions in the order of their definition. `stack` shuts the parts down in reverse order. All functions raise
+ClientError.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from keelfs.client.group.cache_group import CacheGroup
 
-#: Consistency of reads at a mirror (docs/concepts/mirrors.md). At other clusters the three are the same.
+#: Consistency levels of reads at a mirror (docs/concepts/mirrors.md). At other clusters, all three behave the same.
 CONSISTENCY: Final = {"session": pb.SESSION, "local": pb.LOCAL, "strong": pb.STRONG}
 _NODES_MAX: Final = 16
 
@@ -94,7 +95,10 @@ class ClientConfig:
 
     @property
     def cache_owner(self) -> str:
-        """The name under which a client may lower the limit that it gave a cache directory before. Programs have none."""
+        """The name that identifies this client to a cache directory, so that it may lower a limit that it set earlier.
+
+        It is empty for programs that use the Python API.
+        """
         return ""
 
     def has_cache(self, settings: VolumeSettings) -> bool:
@@ -112,7 +116,7 @@ class DataParts(NamedTuple):
 
 
 def keep_session(meta: MetaClient, access: ConnectionSecurity, stack: contextlib.AsyncExitStack) -> None:
-    """Follow renewed credentials, and end the session last."""
+    """Keep the session's credentials up to date, and close the session after all other parts have shut down."""
     stack.push_async_callback(meta.close)
     _follow_credentials(meta, access, stack)
 
@@ -132,10 +136,13 @@ async def start_data_path(
     is_proven: bool = False,
     write_log: Callable[[int], WriteLog] | None = None,
 ) -> DataParts:
-    """Open the keys, the store, the cache and the group. `place` tells apart the members that share a cache directory.
+    """Unlock the keys, open the store and the disk cache, and join the cache group.
 
-    For a takeover: `is_proven` says that an earlier process has served with the same settings, so this one waits neither for
-    the store nor for the group. `write_log` returns the log in which an inode's writes outlive the process."""
+    `place`, such as a mountpoint, distinguishes group members that share a cache directory.
+
+    Two parameters serve takeovers. `is_proven` means that an earlier worker has run with the same settings, so there is no need
+    to wait for the store or the group. `write_log` returns the log that preserves an inode's writes if the process dies.
+    """
     keyring = await unlocked_keyring(meta, config.keys)
     owner_id = OwnerId(meta.attachment.cluster, meta.settings.uuid)
     prefix = meta.settings.objects(config.url.volume).prefix
@@ -151,10 +158,10 @@ async def start_data_path(
 
 
 def enable_set_aside(
-    meta: MetaClient, data: StoreDataPath, files: FileSystem, listed: SetAsideList, top: str = ""
+    meta: MetaClient, data: StoreDataPath, files: FileSystem, set_aside: SetAsideList, top: str = ""
 ) -> SetAsideFiles:
-    """Start setting files aside if the volume refuses their changes. `top`: the URL of an attached volume."""
-    aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, listed, top or listed.top)
+    """Start setting files aside if the volume refuses their changes. For an attached volume, `top` is its URL."""
+    aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, set_aside, top or set_aside.top)
     files.reopening.aside_files = aside_files
     if isinstance(meta.router, Router):
         meta.router.journal.set_aside_in(aside_files)
@@ -162,13 +169,15 @@ def enable_set_aside(
 
 
 def log_archived_paths(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str) -> None:
-    """Make the log name archived files by their paths. `top`: the volume's mountpoint or URL."""
+    """Make log messages about archived files show their paths, below `top`, the volume's mountpoint or URL."""
     data.transfers.archived_reads.paths = InodePaths(top, meta.root, files.cache.dirs)
 
 
 def follow_settings(meta: MetaClient, parts: DataParts, files: FileSystem, *, sync: bool) -> None:
-    """Apply the volume's settings and the grant's terms, now and when they change. `dirsync` needs nothing here: the leader
-    grants no leases."""
+    """Apply the volume's settings and the grant's terms, now and whenever they change.
+
+    The durability `dirsync` needs no action here, because the leader enforces it by granting no exclusive leases.
+    """
 
     def follow(attachment: Attachment) -> None:
         parts.store.follow(attachment.settings)
@@ -190,14 +199,18 @@ async def start_background(
     read_only: bool,
     wrapper: Operations | None = None,
 ) -> None:
-    """Start to prefetch, to take commands, to watch who owns the store, and to delete the objects that are no longer
-    needed. `wrapper`: what callers use in place of `files`."""
+    """Start the background work: prefetching, user commands, watching the store's owner, and deleting unused objects.
+
+    If callers use `files` through a wrapper, pass that as `wrapper`.
+    """
     await files.attributes.learn_root()
-    attributes, wants_cache = (wrapper or files).attributes, bool(config.cache.limit_bytes)
+    attributes = (wrapper or files).attributes
+    wants_cache = bool(config.cache.limit_bytes)
     await stack.enter_async_context(warming(files, parts.data, attributes, wants_cache=wants_cache, learns=config.prefetch))
     if config.takes_commands:
         files.names.renames = config.mounted.renames
-        files.attributes.virtual += (channels := CommandChannels(meta, config.squash, config.mounted),)
+        channels = CommandChannels(meta, config.squash, config.mounted)
+        files.attributes.virtual += (channels,)
         stack.push_async_callback(channels.close)
     if not read_only:
         keep_running(stack, watch_owner(meta, parts.store, config.url.volume))
@@ -220,9 +233,12 @@ def cross_junctions(
     log: TreeLog | None = None,
     adapt: Callable[[MetaClient], Awaitable[Callable[[FileSystem], Operations]]] | None = None,
 ) -> Junctions:
-    """The top volume with those that are attached to it. They get its options, but no cache group.
-    `refusal`: why no junction can be crossed. `adapt`: checks an attached volume, and returns what wraps its calls."""
-    nodes: Recent[Address, bool] = Recent(_NODES_MAX)  # of the Raft groups that have answered
+    """Join the top volume and its attached volumes into one tree. They inherit its options, but not its cache group.
+
+    If `refusal` is set, crossing a junction fails with that message. `adapt` checks an attached volume, and returns a function
+    that wraps its file system.
+    """
+    nodes: Recent[Address, bool] = Recent(_NODES_MAX)  # the nodes of the Raft groups reached so far
     tree_log = log or TreeLog()
 
     async def start(volume: str) -> VolumeClient:
@@ -236,13 +252,14 @@ def cross_junctions(
                 nodes.put(node, True)
             _follow_credentials(meta, config.access, own_stack)
             wrap = None if adapt is None else await adapt(meta)
-            own = replace(config, url=meta.url, group=None, shares=parts.data.transfers)
+            own_config = replace(config, url=meta.url, group=None, shares=parts.data.transfers)
             only_reads = read_only or meta.terms.read_only
             own_parts = await start_data_path(
-                own, meta, own_stack, "", read_only=only_reads, is_proven=own_log.is_proven, write_log=own_log.write_log
+                own_config, meta, own_stack, "", read_only=only_reads, is_proven=own_log.is_proven, write_log=own_log.write_log
             )
             options = replace(top.files.options, atime=NOATIME) if only_reads else top.files.options
-            if adapt is None:  # a kernel enforces ACLs in all volumes or in none
+            # Only without a kernel can ACLs follow each volume's setting. A kernel enforces them in all volumes or in none.
+            if adapt is None:
                 options = replace(options, acl=meta.settings.acl)
             files = FileSystem(meta, own_parts.data, options, reservation=own_parts.reservation)
             own_stack.push_async_callback(files.close)
@@ -251,7 +268,7 @@ def cross_junctions(
             log_archived_paths(meta, own_parts.data, files, str(meta.url))
             follow_settings(meta, own_parts, files, sync=sync)
             operations = files if wrap is None else wrap(files)
-            await start_background(own, meta, own_parts, files, own_stack, read_only=only_reads, wrapper=operations)
+            await start_background(own_config, meta, own_parts, files, own_stack, read_only=only_reads, wrapper=operations)
             await own_log.recover(own_parts.data, own_parts.keyring, files)
             return VolumeClient(meta, files, operations, own_stack.pop_all().aclose)
 
@@ -279,7 +296,7 @@ class ForeignObjects(ClientError):
 
 
 async def open_store(meta: MetaClient, prefix: str, writer: OwnerId | None) -> VolumeStore:
-    """Open and check the volume's store. With presigned URLs only probe it: the server checks the ownership record."""
+    """Open and check the volume's store. With presigned URLs, only probe it, because the server checks the ownership."""
     urls = UrlSource(meta, time.monotonic)
     if not urls.is_used:
         return await asyncio.to_thread(_open_with_keys, meta.settings, urls, prefix, writer)
@@ -290,14 +307,15 @@ async def open_store(meta: MetaClient, prefix: str, writer: OwnerId | None) -> V
 
 
 def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writer: OwnerId | None) -> VolumeStore:
-    """Open the store and check that it works. Without a `writer` it is only read: the access keys may allow no more."""
+    """Open the store and check that it works. Without a `writer`, only test reading, because the keys may be read-only."""
     with store_errors("the volume's object store does not work", if_transient=ExitCode.UNAVAILABLE):
         try:
             store = VolumeStore(settings, urls)
-            with contextlib.suppress(ObjectStoreFull):  # it takes a mount to delete files
+            # A full store must not prevent mounting, because users need a mount to delete files.
+            with contextlib.suppress(ObjectStoreFull):
                 store.probe(ownership.record_key(prefix) if writer is None else "")
         except NoCredentials:
-            raise  # it has its own advice
+            raise  # this error already includes advice
         except ObjectDenied as error:
             url = settings.mirror_store or settings.store_url
             advice = _LOCAL_ADVICE if is_local(url) else _BUCKET_ADVICE.format(BucketUrl.of(url).cloud.credentials)
@@ -306,7 +324,8 @@ def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writ
             if not error.transient or settings.mirror_store:
                 raise
             raise ObjectStoreError(f"{str(error).rstrip('.')}. {_ADDRESS_ADVICE}", transient=True) from error
-        if writer is not None and not settings.mirror_store:  # the store of a mirror's source may be away
+        # Mounts of a mirror with its own store skip this check, because the source's store may be unreachable.
+        if writer is not None and not settings.mirror_store:
             try:
                 ownership.require(store, prefix, writer)
             except NotOwner as error:
@@ -379,7 +398,7 @@ async def _join_group(
 
 
 async def open_cache(settings: CacheSettings, meta: MetaClient, stack: contextlib.AsyncExitStack, owner: str) -> BlockCache:
-    """Open the volume's disk cache. `owner`: see ClientConfig.cache_owner."""
+    """Open the volume's disk cache. For `owner`, see ClientConfig.cache_owner."""
     cache = BlockCache(settings, cache_identity(meta.settings, meta.attachment.volume_id), owner)
     stack.callback(cache.close)
     await cache.start()
@@ -387,11 +406,11 @@ async def open_cache(settings: CacheSettings, meta: MetaClient, stack: contextli
 
 
 async def group_seed(cache: BlockCache | None, place: str) -> int:
-    """The member's seed (`seed_of`) from its first cache disk; a random number without that disk."""
+    """Return the group member's seed (`seed_of`) from its first cache disk, or a random seed if that is unavailable."""
     seed = None if cache is None else await cache.run_on(cache.disks[0], lambda disk: seed_of(disk.directory, place))
     return seed or secrets.randbits(64)
 
 
 def cache_identity(settings: VolumeSettings, volume_id: int) -> str:
-    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers."""
+    """Return a cache key unique to this volume. Its number is not enough: a new cluster on the same store reuses numbers."""
     return f"{settings.store_url}#{settings.uuid or volume_id}"

@@ -99,8 +99,8 @@ class Attr:
         return hash(self.raw)
 
     def __repr__(self) -> str:
-        f = self.fields
-        return f"Attr(ino={f.ino} mode={f.mode:o} size={f.size} nlink={f.nlink} version={f.version})"
+        fields = self.fields
+        return f"Attr(ino={fields.ino} mode={fields.mode:o} size={fields.size} nlink={fields.nlink} version={fields.version})"
 
 
 def parse(raw: bytes) -> Attr:
@@ -110,12 +110,12 @@ def parse(raw: bytes) -> Attr:
     return Attr(raw)
 
 
-def _field(layout: struct.Struct, at: int) -> Callable[[Attr], int]:
-    """A function that reads one field of encoded attributes."""
+def _field(layout: struct.Struct, offset: int) -> Callable[[Attr], int]:
+    """Return a function that reads one field of encoded attributes."""
     unpack = layout.unpack_from
 
     def read(attr: Attr) -> int:
-        value: int = unpack(attr.raw, at)[0]
+        value: int = unpack(attr.raw, offset)[0]
         return value
 
     return read
@@ -155,7 +155,7 @@ def times_of(attr: Attr) -> tuple[int, int, int]:
 
 
 def is_named(attr: Attr) -> bool:
-    """Whether the inode has a name, if only in the trash."""
+    """Whether the inode has a name, even if only in the trash."""
     return bool(nlink_of(attr) or inode_flags_of(attr) & TRASHED)
 
 
@@ -168,15 +168,15 @@ def without_names(attr: Attr) -> Attr:
 
 
 def shown_at(root: Attr, junction: Attr) -> Attr:
-    """The attributes of a volume's root, with the number, the parent and the generation of its junction."""
+    """Return the attributes of a volume's root, with the inode number, parent and generation of its junction."""
     raw = bytearray(root.raw)
-    for at in (0, _PARENT, _DATA_VERSION):
-        raw[at : at + 8] = junction.raw[at : at + 8]
+    for offset in (0, _PARENT, _DATA_VERSION):
+        raw[offset : offset + 8] = junction.raw[offset : offset + 8]
     return Attr(bytes(raw))
 
 
 def as_junction(attr: Attr, permissions: int = 0o7777) -> Attr:
-    """Attributes that only stand in for those of an attached volume's root. The mode keeps at most these `permissions`."""
+    """Return `attr`, flagged as a placeholder for an attached volume's root, with its mode masked by `permissions`."""
     raw = bytearray(attr.raw)
     _U32.pack_into(raw, _MODE, mode_of(attr) & (~0o7777 | permissions))
     _U32.pack_into(raw, _INODE_FLAGS, attr.inode_flags | JUNCTION)
@@ -196,11 +196,12 @@ def with_atime(attr: Attr, atime_ns: int) -> Attr:
 
 
 def with_later_atime(attr: Attr, other: Attr) -> Attr:
-    """The attributes with the later access time of the two, unless they were changed since the other ones."""
+    """Return `attr` with the atime of `other` if that is later, unless the ctime shows that `attr` has changed since."""
     if attr.raw == other.raw:
         return attr
-    (atime_ns, _, ctime_ns), (own_ns, _, changed_ns) = times_of(other), times_of(attr)
-    return with_atime(attr, atime_ns) if atime_ns > own_ns and changed_ns <= ctime_ns else attr
+    other_atime_ns, _, other_ctime_ns = times_of(other)
+    atime_ns, _, ctime_ns = times_of(attr)
+    return with_atime(attr, other_atime_ns) if other_atime_ns > atime_ns and ctime_ns <= other_ctime_ns else attr
 
 
 def _put_time(raw: bytearray, seconds_at: int, nanoseconds_at: int, time_ns: int) -> None:
@@ -216,17 +217,17 @@ def without_privilege(mode: int) -> int:
 
 
 def with_local_writes(attr: Attr, size: int, mtime_ns: int, changed_ns: int, kill_priv: bool, written: int) -> Attr:
-    """The attributes of a file with uncommitted writes of this mount, the last one at `changed_ns`.
+    """Return a file's attributes including this mount's uncommitted writes, the last of which was at `changed_ns`.
 
-    st_blocks is an estimate, too high by at most the `written` bytes: programs assume that a file with a size but no blocks
-    is one hole.
+    st_blocks is an estimate, too high by at most `written` bytes. It is never 0, because programs take a file with a size but
+    no blocks for one large hole.
     """
     raw = bytearray(attr.raw)
-    committed = size_of(attr)
+    committed_size = size_of(attr)
     blocks = _blocks_of(attr)
-    if size > committed:
+    if size > committed_size:
         _U64.pack_into(raw, _SIZE, size)
-        blocks += (min(size - committed, written) + 511) >> 9
+        blocks += (min(size - committed_size, written) + 511) >> 9
     _U64.pack_into(raw, _BLOCKS, max(blocks, 8))
     _put_time(raw, _MTIME_S, _MTIME_NSEC, mtime_ns)
     if changed_ns > times_of(attr)[2]:

@@ -85,10 +85,12 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
 
 
 async def _report_disks(meta: MetaClient, cache: BlockCache, settings: CacheSettings) -> None:
-    """Tell the leader regularly how the disks are, as a mount does. The first directory takes the place of the mount point."""
+    """Report the cache disks' state to the leader periodically. The first cache directory is reported as the mountpoint."""
     report = MountReport(host=socket.gethostname(), mountpoint=os.fsencode(settings.directories[0]).decode(errors="replace"))
     while True:
-        report.cache_bytes, report.cache_disks_out, report.cache_disks_full = cache.used, cache.disks_out, cache.disks_full
+        report.cache_bytes = cache.used
+        report.cache_disks_out = cache.disks_out
+        report.cache_disks_full = cache.disks_full
         report.cache_disks_damaged = cache.disks_damaged
         meta.receiver.piggyback(pb.ClientFrame(report=report.SerializeToString()))
         await asyncio.sleep(reports.INTERVAL_S)

@@ -4,12 +4,12 @@
     attributes  attributes.py      getattr, setattr, extended attributes, statfs
     io          file_io.py         create, open, read, write
     table       file_table.py      flush, fsync and release of open files
-    locks       locks.py           locks between mounts; flush and release, which give them up
+    locks       locks.py           locks between mounts; flush and release, which unlock them
     listings    listings.py        opendir, readdir
     reopening   reopening.py       open files whose session has ended
     cache       metadata_cache.py  the caches that they share
 
-Callers use the parts directly, as in `files.io.read`. Only what needs several parts, such as fsync, is a method here.
+Callers use the parts directly, as in `files.io.read`. Only calls that span several parts, such as fsync, are methods here.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class FileSystemOptions:
     huge_directory: int = HUGE
     page_entries: int = PAGE_ENTRIES
     prefetch: bool = True  # of listings and first chunks (files/listings.py)
-    direct_read_bytes: int = 0  # from this size on, handles that only read bypass the page cache; 0 = never
+    direct_read_bytes: int = 0  # read-only handles of files at least this large bypass the page cache; 0 = never
     strong: bool = False  # lookup, getattr and opendir always ask the server, even when the answer is cached
     diratime: bool = True  # listings count as reads
     acl: bool = False  # POSIX ACLs: enabled on the volume, and the driver makes the kernel enforce them
@@ -87,7 +87,7 @@ def _caches(meta: MetaApi, data: DataPath, reservation: QuotaReservation | None,
 
 
 class LocalCopies(Protocol):
-    """The copies of whole files that a mount with passthrough keeps, as warm-up and `keelfs umount` use them."""
+    """The local file copies of a mount with passthrough. This is the interface that warm-up and `keelfs umount` need."""
 
     @property
     def has_lost(self) -> bool: ...
@@ -99,7 +99,7 @@ class LocalCopies(Protocol):
 
 
 class FileSystem:
-    """Implements Operations. Create it on the event loop that makes all calls. `reservation`: the quota for commits."""
+    """Implements Operations. Create it on the event loop that makes all calls. Commits take quota from `reservation`."""
 
     has_lost = False
     copies: LocalCopies | None = None  # with passthrough
@@ -134,14 +134,18 @@ class FileSystem:
         meta.events.needs_lease.subscribe(self._needs_lease)
         cache.always_asks = self._is_strong = options.strong
         self._is_uncached = False
-        self._follow_right_to_cache()
+        self._update_caching_mode()
 
     def _needs_lease(self) -> bool:
-        """Whether programs may see something cached without a request that can wait. Only the kernel's requests can."""
+        """Whether the lease must stay renewed, because programs may see cached data without a call of `check_lease`.
+
+        Only kernel requests wait for that check. Clients without a kernel, long kernel cache lifetimes, and open files or
+        directories all bypass it.
+        """
         cache, ttl_s = self.cache, max(self.entry_ttl_s, self.attr_ttl_s)
         return cache.kernel is None or ttl_s > CACHED_S or bool(cache.files or cache.handles.dirs)
 
-    def _follow_right_to_cache(self) -> None:
+    def _update_caching_mode(self) -> None:
         cache = self.cache
         if cache.meta.attachment.uncached != self._is_uncached:
             self._is_uncached = cache.meta.attachment.uncached
@@ -163,7 +167,7 @@ class FileSystem:
         self.io.sync = sync
 
     def set_terms(self, terms: Terms) -> None:
-        """Refuse at once what the grant does not allow. Applies to open files too."""
+        """Apply a grant's terms, so that forbidden changes fail at once in the client. Applies to open files too."""
         self.io.terms = None if terms.read_write else terms
 
     def attach_kernel(self, cache: KernelCache) -> None:
@@ -178,7 +182,7 @@ class FileSystem:
         return not self.cache.meta.connected
 
     def forget(self, inodes: Sequence[int]) -> None:
-        """Drop what is remembered about inodes that the kernel has evicted with their pages."""
+        """Drop the client's records of inodes that the kernel has evicted, along with their pages."""
         pages, attrs = self.cache.pages, self.cache.attrs
         for ino in inodes:
             pages.drop(ino)
@@ -204,7 +208,7 @@ class FileSystem:
             raise FsError(errno.EIO, f"the data of {failed} files could not be stored")
 
     async def _settle(self, ino: int, storing: Awaitable[None] | None = None) -> None:
-        """Wait for `storing`, and then until the metadata service has everything."""
+        """Wait for `storing`, and then until all changes that this client has answered are durable."""
         if storing is not None:
             await storing
         settled = self.cache.meta.settled(ino)
@@ -212,7 +216,7 @@ class FileSystem:
             await settled
 
     async def close(self) -> None:
-        """Store dirty data and finish pending operations. Then `has_lost` tells whether anything could not be stored."""
+        """Store dirty data and finish pending operations. Afterwards, `has_lost` is set if anything could not be stored."""
         self.times.close()
         await self.cache.settled()
         self.has_lost |= bool(await self._data.close())
@@ -225,7 +229,7 @@ class FileSystem:
         self._kept_pages.stop()
 
     def reset(self, reason: str) -> None:
-        """Drop what the end of a stream or a session has made invalid. `reason`: see session/events.py."""
+        """Drop the state that a lost stream or session has invalidated. session/events.py lists the values of `reason`."""
         self.io.denied = reason == DENIED
         self._kept_pages.reset(reason)
         self.cache.reservation.reset(reason)
@@ -237,5 +241,5 @@ class FileSystem:
             self.locks.stream_lost()
             self.cache.late_holds.report()
         if reason == RECONNECTED:
-            self._follow_right_to_cache()
+            self._update_caching_mode()
             self.cache.reconnected()

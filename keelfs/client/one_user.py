@@ -1,7 +1,8 @@
 """Makes a mount in a rootless namespace (base/user_namespace.py) act as the user outside it.
 
-The kernel names callers and owners by their IDs inside the namespace, where the user is usually root. It refuses to change or
-remove a file whose owner or group has no ID there. So every file appears to be the user's, and the server checks permissions.
+The kernel identifies callers and owners by their IDs inside the namespace, where the user is usually root. It refuses to change
+or remove a file whose owner or group is not mapped there. So the mount presents every file as owned by the user, and leaves
+permission checks to the server.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from keelfs.client.operations import (
 
 
 class OneUserCalls(OperationsWrapper):
-    """`inner` is `files`, or a wrapper of it. `outside`, `inside`: the user's uid and gid in the volume, and for the kernel."""
+    """Translates IDs in all calls to `inner`, which is `files` or a wrapper of it.
+
+    `outside` is the user's (uid, gid) in the volume. `inside` is the pair that the kernel uses in the namespace.
+    """
 
     def __init__(self, inner: Operations, files: FileSystem, outside: tuple[int, int], inside: tuple[int, int]) -> None:
         super().__init__(inner)
@@ -38,29 +42,30 @@ class OneUserCalls(OperationsWrapper):
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
         is_virtual = self._files.attributes.virtual_of(name) is not None
-        return self._inner.attributes.getxattr(ino, name, caller if is_virtual else self._sent(caller))
+        return self._inner.attributes.getxattr(ino, name, caller if is_virtual else self._to_outside(caller))
 
     def _translating(self, method: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any, **more: Any) -> Any:
-            found = method(*map(self._sent, arguments), **more)
-            return self._shown_later(found) if isinstance(found, Awaitable) else self._shown(found)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            answer = method(*map(self._to_outside, args), **kwargs)
+            return self._to_inside_later(answer) if isinstance(answer, Awaitable) else self._to_inside(answer)
 
         return call
 
-    def _sent(self, argument: Any) -> Any:
+    def _to_outside(self, argument: Any) -> Any:
         if isinstance(argument, Caller):
             return argument._replace(uid=self._outside[0], gid=self._outside[1])
-        if isinstance(argument, AttrChanges):  # as root, tar and cp set the owner that they see; that must change nothing
-            same = FATTR_UID * (argument.uid == self._inside[0]) | FATTR_GID * (argument.gid == self._inside[1])
-            return argument._replace(valid=argument.valid & ~same)
+        # As root, tar and cp chown files to the owner that they see, which must not change the real owner.
+        if isinstance(argument, AttrChanges):
+            unchanged_bits = FATTR_UID * (argument.uid == self._inside[0]) | FATTR_GID * (argument.gid == self._inside[1])
+            return argument._replace(valid=argument.valid & ~unchanged_bits)
         return argument
 
-    async def _shown_later(self, found: Awaitable[Any]) -> Any:
-        return self._shown(await found)
+    async def _to_inside_later(self, answer: Awaitable[Any]) -> Any:
+        return self._to_inside(await answer)
 
-    def _shown(self, found: Any) -> Any:
-        if isinstance(found, Attr):
-            return with_owner(found, *self._inside)
-        if isinstance(found, DirItem):
-            return found._replace(attr=self._shown(found.attr))
-        return type(found)(map(self._shown, found)) if type(found) in (list, tuple) else found
+    def _to_inside(self, answer: Any) -> Any:
+        if isinstance(answer, Attr):
+            return with_owner(answer, *self._inside)
+        if isinstance(answer, DirItem):
+            return answer._replace(attr=self._to_inside(answer.attr))
+        return type(answer)(map(self._to_inside, answer)) if type(answer) in (list, tuple) else answer

@@ -30,7 +30,7 @@ NOATIME_FL: Final = 0x80
 SYNC_FL: Final = 0x08
 #: Either of these forbids most changes.
 FIXED_FL: Final = IMMUTABLE_FL | APPEND_FL
-#: All other flags are refused: they promise behaviour that KeelFS does not have.
+#: All other flags are refused: they promise behavior that KeelFS does not have.
 KNOWN_FL: Final = FIXED_FL | NODUMP_FL | NOATIME_FL | SYNC_FL
 
 #: Which attributes a setattr changes, in `AttrChanges.valid` and in meta.proto's SetAttr. From include/uapi/linux/fuse.h.
@@ -52,7 +52,7 @@ UNKNOWN_ID: Final = 0xFFFFFFFF
 
 
 class IdMap(NamedTuple):
-    """The IDs of this machine that stand for a volume's IDs from 0 to `size` - 1."""
+    """Maps a volume's IDs from 0 to `size` - 1 to a range of this machine's IDs."""
 
     first_uid: int
     first_gid: int
@@ -60,13 +60,13 @@ class IdMap(NamedTuple):
 
 
 class Caller(NamedTuple):
-    """The process that made a request, as the kernel names it. `enforce`: the kernel did not check permissions (squash.py)."""
+    """The process that made a request. `enforce` is set if the kernel has not checked its permissions (squash.py)."""
 
     uid: int
     gid: int
     pid: int
     enforce: bool = False
-    groups: tuple[int, ...] = ()  # supplementary ones, for `enforce`; the kernel does not tell them
+    groups: tuple[int, ...] = ()  # supplementary groups, for `enforce`; FUSE requests do not include them
     id_map: IdMap | None = None  # only on a mount with the option `idmap`
 
 
@@ -76,8 +76,8 @@ class Opened(NamedTuple):
     fh: int
     keep_cache: bool = False  # the kernel's cached pages are still valid
     direct_io: bool = False
-    backing: int = 0  # the kernel's number of a local file that it uses instead (docs/concepts/passthrough.md)
-    cache_listing: bool = False  # the kernel may keep a directory's entries as its pages
+    backing: int = 0  # the kernel's ID of the backing file, if any (docs/concepts/passthrough.md)
+    cache_listing: bool = False  # the kernel may keep the directory's entries in its page cache
 
 
 class DirItem(NamedTuple):
@@ -113,7 +113,7 @@ class StatFs(NamedTuple):
 
 
 class LockRange(NamedTuple):
-    """A requested or conflicting lock. `owner`: the kernel's lock owner; locks of one owner never conflict."""
+    """A requested or conflicting lock. `owner` is the kernel's lock owner; locks of one owner never conflict."""
 
     owner: int
     kind: int  # 0 record lock, 1 flock
@@ -127,35 +127,37 @@ class KernelCache(Protocol):
     """Invalidates the kernel's caches; the driver implements it. Never waits for a request, and ignores unknown inodes."""
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
-        """Drop the attributes, and with `data` also the pages. `old_size`: of a file that may have become shorter, in bytes."""
+        """Drop the attributes, and with `data` also the pages. If the file may have shrunk, pass its `old_size` in bytes."""
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
-        """Drop the pages into which the kernel has copied the refused part of a write. This blocks for at most 1 s, until
-        only a page that the write keeps locked is left."""
+        """Drop the pages into which the kernel has copied the refused part of a write.
+
+        Blocks for at most 1 s, until all are dropped except a page that the write itself keeps locked.
+        """
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """Drop a name that has changed, which detaches the mounts on it, and drop the directory's cached listing."""
 
     def expire_directory(self, ino: int) -> None:
-        """Look the names of a directory up again when they are used next, and drop its listing. Mounts on them stay."""
+        """Make the kernel revalidate a directory's names at their next use, and drop its listing. No mounts are detached."""
 
     def note_remote_change(self, ino: int) -> None:
-        """Record that another mount has changed an inode. For a while, new names in such a directory get no lifetime."""
+        """Record that another mount has changed an inode. If it is a directory, its names get a TTL of 0 for a while."""
 
     def caches_names(self, ino: int) -> bool:
         """Whether the kernel may use a name in this directory without a lookup."""
 
     def expire_names(self) -> None:
-        """Look every name up again when it is used next, which also renews the attributes. Mounts stay as above."""
+        """Make the kernel revalidate every name, and thus its attributes, at its next use. No mounts are detached."""
 
     def allow_caching(self, allowed: bool) -> None:
-        """Whether the kernel may keep the names and attributes of later answers."""
+        """Set whether the kernel may cache the names and attributes in later replies."""
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
-        """Wait until the kernel shows no outdated name, and no outdated page of these inodes. None: it shows none."""
+        """Wait until the kernel serves no stale name, and no stale page of these inodes. Returns None if that already holds."""
 
     def settled(self) -> Awaitable[None] | None:
-        """Wait until the kernel has processed all invalidations so far. None: it already has."""
+        """Wait until the kernel has processed all invalidations so far. Returns None if it already has."""
 
 
 class NameOperations(Protocol):
@@ -180,12 +182,12 @@ class AttributeOperations(Protocol):
     def access(self, ino: int, mask: int, caller: Caller) -> Awaitable[None] | None: ...
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]: ...
     def listxattr(self, ino: int, caller: Caller) -> bytes | Awaitable[bytes]:
-        """NUL-terminated names; includes `trusted.` names only for callers with CAP_SYS_ADMIN."""
+        """Return the NUL-terminated names. Only callers with CAP_SYS_ADMIN get the `trusted.` names."""
 
     def setxattr(
         self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False
     ) -> Awaitable[None]:
-        """Set an extended attribute. `kill_sgid`: the caller sets an access ACL and must lose the setgid bit."""
+        """Set an extended attribute. With `kill_sgid`, setting an access ACL also clears the file's setgid bit."""
 
     def removexattr(self, ino: int, name: bytes, caller: Caller) -> Awaitable[None]: ...
     def getflags(self, ino: int) -> int | Awaitable[int]: ...
@@ -214,13 +216,16 @@ class IoOperations(Protocol):
     def copy_range(
         self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
     ) -> Awaitable[int]:
-        """Copy from `ino` to `ino2` within one mount; return the number of bytes. EOPNOTSUPP: the kernel copies them itself."""
+        """Copy from `ino` to `ino2` within one mount, and return the number of bytes copied.
+
+        After EOPNOTSUPP, the kernel falls back to copying the data itself.
+        """
 
 
 class LockOperations(Protocol):
     """Implemented in files/locks.py. Closing a file is here because it releases locks.
 
-    Errors: EAGAIN (without `wait`), EDEADLK, ENOLCK. A cancelled wait ends with EINTR, or with the lock."""
+    Errors: EAGAIN (without `wait`), EDEADLK, ENOLCK. A cancelled wait either fails with EINTR or gets the lock."""
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None: ...
     def release(self, ino: int, fh: int) -> None:
@@ -263,8 +268,10 @@ class Operations(Protocol):
 
     def attach_kernel(self, cache: KernelCache) -> None: ...
     def check_lease(self) -> Awaitable[None] | None:
-        """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped.
-        The request must wait for the result, if there is one."""
+        """Drop the caches if their lease has lapsed. If this returns an awaitable, the request must wait for it.
+
+        Call this before each request. Otherwise a process that was suspended could answer from stale caches.
+        """
 
     def is_cut_off(self) -> bool:
         """Whether the metadata service is unreachable, so that requests wait."""
@@ -274,7 +281,7 @@ class Operations(Protocol):
 
     def forget(self, inodes: Sequence[int]) -> None: ...
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        """Complete a write whose data an earlier worker has taken (docs/concepts/takeover.md)."""
+        """Complete a write whose data an earlier worker has already accepted (docs/concepts/takeover.md)."""
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None: ...
     def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None: ...
@@ -296,14 +303,17 @@ WITH_ATTRS: Final = {
 
 
 def member(operations: Operations, name: str) -> Any:
-    """The operation or attribute with this name, from the part that has it."""
+    """Return the method or attribute `name` of `operations`, from whichever part defines it."""
     part = PART_OF.get(name)
     return getattr(operations if part is None else getattr(operations, part), name)
 
 
 class OperationsWrapper:
-    """The base of Operations that replace some calls of others. A subclass defines those, whichever part they belong to: it
-    stands for all five parts. The other calls go straight to `inner`, at no extra cost."""
+    """Base class for wrappers that override some calls of another Operations object.
+
+    The wrapper acts as all five parts, so a subclass defines its overrides directly, whichever part they belong to. All other
+    calls go straight to `inner`, at no extra cost.
+    """
 
     names: Self
     attributes: Self
@@ -318,5 +328,5 @@ class OperationsWrapper:
         self.entry_ttl_s, self.attr_ttl_s = inner.entry_ttl_s, inner.attr_ttl_s
 
     def __getattr__(self, name: str) -> Any:
-        found = self.__dict__[name] = member(self._inner, name)
-        return found
+        delegate = self.__dict__[name] = member(self._inner, name)
+        return delegate

@@ -1,13 +1,13 @@
 """Serves a mount whose root is in a snapshot, so that a cached file costs no request (docs/reference/training.md).
 
-Nothing in a snapshot changes. So the kernel keeps all answers without a limit, and the mount keeps its own caches when it loses
-its connection. OPEN, OPENDIR and FLUSH get ENOSYS: the kernel then stops sending them, and keeps pages and listings. Reads come
-without a handle, and no close follows. The service holds no file open, because it refuses to delete a mounted snapshot.
+A snapshot is immutable. So the kernel caches all replies indefinitely, and the mount keeps its own caches when it loses its
+connection. OPEN, OPENDIR and FLUSH get ENOSYS: the kernel then stops sending them, and keeps pages and listings. Reads arrive
+without a handle, and no close follows. The service need not track open files, because it refuses to delete a mounted snapshot.
 
-The caches go only when the mount loses its access, or its grant changes. Even then, a program whose working directory has left
-the mount's own cache can go on reading what the kernel has cached below it. A snapshot can be deleted while the session is
-dormant, or at a mirror's source. The next attach then ends the access for good (session/connector.py), so the caches never mix
-with those of a later snapshot that has the same inode numbers.
+The caches are dropped only when the mount loses its access, or its grant changes. Even then, a program whose working directory
+was evicted from the mount's own cache can still read what the kernel has cached below it. A snapshot can be deleted while the
+session is dormant, or at a mirror's source. The next attach then fails permanently (session/connector.py), so the caches never
+mix with those of a later snapshot that has the same inode numbers.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from keelfs.protos import meta_pb2 as pb
 T = TypeVar("T")
 
 FOREVER_S: Final = 10 * 365 * 86400.0
-FILES_MAX: Final = 1024  # of each size
+FILES_MAX: Final = 1024  # in each of the two tables, for small and for large files
 LISTINGS_MAX: Final = 32
 _SMALL_BYTES: Final = 1 << 20
 _SYSTEM: Final = Caller(0, 0, 0)
 
 
 class _RecentFiles:
-    """The files that were read last, with their maps and read-ahead. Closing one does not disturb reads under way."""
+    """An LRU table of recently read files, with their maps and read-ahead. Eviction does not disturb reads in progress."""
 
     def __init__(self, files: FileSystem) -> None:
         self.files: OrderedDict[int, FileData] = OrderedDict()  # oldest first
@@ -53,10 +53,10 @@ class _RecentFiles:
 
     def open(self, attr: Attr) -> FileData:
         data = self.files[attr.ino] = self._cache.data.file(attr)
-        known = self._cache.opens.get(attr.ino)
-        first = self._listings.first_read(attr) if known is None else known.first
-        if first is not None:
-            data.prime(first)
+        cached_open = self._cache.opens.get(attr.ino)
+        first_map = self._listings.first_read(attr) if cached_open is None else cached_open.first
+        if first_map is not None:
+            data.prime(first_map)
         self.close_oldest(keep=FILES_MAX)
         return data
 
@@ -68,7 +68,7 @@ class _RecentFiles:
 
 
 class _Listing(NamedTuple):
-    """A directory handle between two requests. Its reader continues at one of `cookies`."""
+    """An idle directory handle, kept for a reader that will continue at one of `cookies`."""
 
     ino: int
     fh: int
@@ -76,8 +76,10 @@ class _Listing(NamedTuple):
 
 
 class SnapshotCalls(OperationsWrapper):
-    """The operations of a file system whose root is in a snapshot. The kernel must have mounted it read-only, check the
-    permissions, and keep the locks."""
+    """The operations of a file system whose root is in a snapshot.
+
+    The mount must be read-only, and the kernel must handle permission checks and locks itself.
+    """
 
     def __init__(self, files: FileSystem, meta: MetaClient) -> None:
         super().__init__(files)
@@ -86,7 +88,7 @@ class SnapshotCalls(OperationsWrapper):
         self._meta = meta
         self._scope = meta.terms.scope
         self._kernel: KernelCache | None = None
-        # Two tables, so that many small files do not end the read-ahead of large ones.
+        # Two tables, so that many small files do not evict the large ones and cancel their read-ahead.
         self._small, self._large = _RecentFiles(files), _RecentFiles(files)
         self._listings: list[_Listing] = []  # oldest first
         files.cache.always_asks = False
@@ -113,8 +115,8 @@ class SnapshotCalls(OperationsWrapper):
         self._files.times.note_use(ino, is_cached=True)
         return self._files.names.readlink(ino)
 
-    def _shown(self, attr: Attr | None) -> Attr | None:
-        """Count an empty file as read when the kernel learns of it, because a read of it causes no request."""
+    def _note_use_if_empty(self, attr: Attr | None) -> Attr | None:
+        """Count an empty file as read when the kernel looks it up or lists it, because reading it causes no request."""
         if attr is not None and not size_of(attr):
             self._files.times.note_use(attr.ino, is_cached=True)
         return attr
@@ -130,8 +132,8 @@ class SnapshotCalls(OperationsWrapper):
         return use(self._open(attr)) if isinstance(attr, Attr) else self._use_later(attr, use)
 
     async def _use_later(self, attr: Awaitable[Attr], use: Callable[[FileData], T | Awaitable[T]]) -> T:
-        found = use(self._open(await attr))
-        return await found if isinstance(found, Awaitable) else found
+        answer = use(self._open(await attr))
+        return await answer if isinstance(answer, Awaitable) else answer
 
     def _open(self, attr: Attr) -> FileData:
         return (self._small if size_of(attr) <= _SMALL_BYTES else self._large).open(attr)
@@ -139,18 +141,18 @@ class SnapshotCalls(OperationsWrapper):
     # directories
 
     async def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
-        return self._shown(await result_of(self._files.names.lookup(parent, name, caller)))
+        return self._note_use_if_empty(await result_of(self._files.names.lookup(parent, name, caller)))
 
     async def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem]:
-        """List a directory. Each reader gets its own handle, for its window on a directory too large for the cache."""
+        """List a directory. Each reader gets its own handle, which holds its window of a directory too large to cache."""
         listings = self._files.listings
         fh = self._handle_at(ino, cookie)
         items: Sequence[DirItem] = ()
         try:
-            found = listings.readdir(ino, fh, cookie, plus=plus)
-            items = await found if isinstance(found, Awaitable) else found
+            answer = listings.readdir(ino, fh, cookie, plus=plus)
+            items = await answer if isinstance(answer, Awaitable) else answer
             for item in items:
-                self._shown(item.attr)
+                self._note_use_if_empty(item.attr)
             return items
         finally:
             if items:
@@ -162,13 +164,13 @@ class SnapshotCalls(OperationsWrapper):
                 listings.releasedir(oldest.ino, oldest.fh)
 
     def _handle_at(self, ino: int, cookie: int) -> int:
-        for one in self._listings:
-            if one.ino == ino and cookie in one.cookies:
-                self._listings.remove(one)
-                return one.fh
+        for listing in self._listings:
+            if listing.ino == ino and cookie in listing.cookies:
+                self._listings.remove(listing)
+                return listing.fh
         return self._files.listings.opendir(ino, _SYSTEM).fh
 
-    # the end of the access
+    # loss of access
 
     def _notified(self, notification: pb.Notification) -> None:
         deleted = notification.inval_inode
@@ -184,5 +186,6 @@ class SnapshotCalls(OperationsWrapper):
             recent.close_oldest(keep=0)
         self._files.cache.forget_all()
         if self._kernel is not None:
-            for ino in inodes:  # the kernel keeps the names, but needs a directory's attributes to pass through it
+            # The kernel keeps the names, but cannot traverse a directory without fetching its attributes again.
+            for ino in inodes:
                 self._kernel.invalidate_inode(ino, data=True)

@@ -1,5 +1,7 @@
-"""Compares a snapshot with another one, or with the live tree. It lists only directories in or below which something has
-changed, and added and removed trees."""
+"""Compares a snapshot with another snapshot, or with the live tree.
+
+It reads only the directories in or below which something has changed, and trees that were added or removed.
+"""
 
 from __future__ import annotations
 
@@ -18,36 +20,42 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from keelfs.client.snapshots import Snapshots
 
-#: Every change sets the ctime; reading and compaction do not. Versions would not do: a leaseholder counts its own.
+#: The attributes that reveal a change. Every change sets the ctime, whereas reads and compaction do not. Inode versions cannot
+#: be compared, because a leaseholder assigns its own.
 _compared: Final = attrgetter(
     "ctime_s", "ctime_nsec", "mtime_s", "mtime_nsec", "size", "mode", "nlink", "uid", "gid", "rdev", "inode_flags"
 )
 
 
 class DiffEntry(NamedTuple):
-    """A difference between two trees. `path` starts at the snapshot's directory, which is "." itself."""
+    """A difference between two trees. `path` is relative to the snapshot's directory, whose own path is "."."""
 
     path: str
     change: Literal["added", "removed", "modified"]
     is_dir: bool
 
 
-async def diff(at: Snapshots, old: bytes, new: bytes | None) -> list[DiffEntry]:
-    """What has changed from `old` to `new`, by path; a directory comes before its entries. `new` None: the live tree, which
-    is not read at one moment. Raises FsError."""
-    snapshots = [await at.find(name) for name in (old, new) if name is not None]
-    roots = snapshots[0].root, at.ino if new is None else snapshots[1].root
-    changed = await _changed(at, snapshots)
-    found = list[DiffEntry]()
-    waiting = [(b".", await _stat(at, roots[0]), await _stat(at, roots[1]))]
-    while waiting:
-        path, before, after = waiting.pop()
-        found += _changes(os.fsdecode(path), before, after)
+async def diff(client: Snapshots, old: bytes, new: bytes | None) -> list[DiffEntry]:
+    """Return the changes from the snapshot `old` to `new`, ordered by path, with each directory before its entries.
+
+    If `new` is None, compare with the live tree, which is not read atomically. Raises FsError.
+    """
+    snapshots = [await client.find(name) for name in (old, new) if name is not None]
+    roots = snapshots[0].root, client.ino if new is None else snapshots[1].root
+    changed = await _changed_directories(client, snapshots)
+    differences = list[DiffEntry]()
+    stack = [(b".", await _stat(client, roots[0]), await _stat(client, roots[1]))]
+    while stack:
+        path, before, after = stack.pop()
+        differences += _changes(os.fsdecode(path), before, after)
         if not _is_same_tree(before, after, changed):
-            first, second = await _entries(at, path, before), await _entries(at, path, after)
-            above = b"" if path == b"." else path + b"/"
-            waiting += [(above + name, first.get(name), second.get(name)) for name in sorted(first | second, reverse=True)]
-    return found
+            old_entries, new_entries = await _entries(client, path, before), await _entries(client, path, after)
+            prefix = b"" if path == b"." else path + b"/"
+            stack += [
+                (prefix + name, old_entries.get(name), new_entries.get(name))
+                for name in sorted(old_entries | new_entries, reverse=True)
+            ]
+    return differences
 
 
 def _changes(path: str, before: AttrFields | None, after: AttrFields | None) -> list[DiffEntry]:
@@ -65,41 +73,44 @@ def _is_same_tree(before: AttrFields | None, after: AttrFields | None, changed: 
     return ino == split(after.ino)[1] and ino not in changed
 
 
-async def _changed(at: Snapshots, snapshots: list[pb.SnapshotInfo]) -> set[int]:
-    """The directories of the older snapshot in or below which something may have changed, by their live numbers."""
-    older, *newer = sorted(snapshots, key=lambda one: one.number)
-    found, page = set[int](), pb.Response()
+async def _changed_directories(client: Snapshots, snapshots: list[pb.SnapshotInfo]) -> set[int]:
+    """Return the live inode numbers of the older snapshot's directories in or below which something may have changed."""
+    older, *newer = sorted(snapshots, key=lambda snapshot: snapshot.number)
+    inodes, page = set[int](), pb.Response()
     while not page.eof:
-        asked = pb.ListChanged(ino=older.root, until=newer[0].number if newer else 0, after=page.next_position)
-        page = await at.meta.read(pb.Request(list_changed=asked))
-        found.update(page.changed)
-    return found
+        request = pb.ListChanged(ino=older.root, until=newer[0].number if newer else 0, after=page.next_position)
+        page = await client.meta.read(pb.Request(list_changed=request))
+        inodes.update(page.changed)
+    return inodes
 
 
-async def _stat(at: Snapshots, ino: int) -> AttrFields | None:
-    """The inode's attributes; None for 0, and for a live inode that has just been removed."""
+async def _stat(client: Snapshots, ino: int) -> AttrFields | None:
+    """Return an inode's attributes, or None if `ino` is 0 or a live inode that has just been removed."""
     try:
-        return Attr((await at.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr).fields if ino else None
+        return Attr((await client.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr).fields if ino else None
     except FsError as error:
         if error.errno == errno.ENOENT and is_live(ino):
             return None
         raise
 
 
-async def _entries(at: Snapshots, path: bytes, directory: AttrFields | None) -> dict[bytes, AttrFields]:
+async def _entries(client: Snapshots, path: bytes, directory: AttrFields | None) -> dict[bytes, AttrFields]:
     """The attributes of a directory's entries by name; empty for anything but a directory."""
-    found, after = dict[bytes, AttrFields](), 0
+    entries, after = dict[bytes, AttrFields](), 0
     if directory is None or not stat.S_ISDIR(directory.mode):
-        return found
+        return entries
     try:
         while True:
-            page = await at.meta.read(pb.Request(readdir=pb.ReadDir(ino=directory.ino, after=after, attrs=True, cred=at.cred)))
+            page = await client.meta.read(
+                pb.Request(readdir=pb.ReadDir(ino=directory.ino, after=after, attrs=True, cred=client.cred))
+            )
             for entry in page.entries:
                 after = entry.cookie
-                if (attr := Attr(entry.attr).fields if entry.attr else await _stat(at, entry.ino)) is not None:
-                    found[entry.name] = attr
+                attr = Attr(entry.attr).fields if entry.attr else await _stat(client, entry.ino)
+                if attr is not None:
+                    entries[entry.name] = attr
             if page.eof:
-                return found
+                return entries
     except FsError as error:
         if error.errno == errno.ENOENT and is_live(directory.ino):
             return {}

@@ -1,9 +1,11 @@
-"""Restores files and trees from a snapshot with clones, over a session without caches. For the command and the Python API.
+"""Restores files and trees from a snapshot by cloning them. The command and the Python API run this over a session without
+caches.
 
-In place, a walk compares the snapshot with the live tree, and keeps every directory that both have. It goes by inode number,
-so no symbolic link can redirect it. It keeps no state of its own: after a crash, the next run continues from what it finds.
+An in-place restore compares the snapshot with the live tree, and keeps every directory that exists in both. The walk uses inode
+numbers, so no symbolic link can redirect it. It stores no progress: after a crash, the next run compares the trees again.
 
-Before the first change that loses something, it creates the *undo snapshot*. It removes or replaces only what that one has.
+Before its first destructive change, the restore creates the *undo snapshot*. It removes or replaces a file only if the undo
+snapshot contains it.
 """
 
 from __future__ import annotations
@@ -36,15 +38,19 @@ if TYPE_CHECKING:
 
 _Names = tuple[bytes, ...]
 
-#: The start of a clone's name until it replaces a file.
+#: The prefix of the temporary name that a clone has until it replaces a file.
 STAGED: Final = b".keelfs-restore-"
-_PAGE: Final = 1024
+_PAGE_ENTRIES: Final = 1024
 
 
 class RestoredFiles(NamedTuple):
-    """A restore's result. `restored`: the files and whole trees that were put back. `removed`: the files and directories that
-    had to go. `undo`: the name of the snapshot that has what was replaced or removed, or empty if nothing was.
-    `warnings`: what is not as the snapshot has it, and where access has widened."""
+    """The result of a restore.
+
+    - `restored`: the number of files and whole trees that were restored.
+    - `removed`: the number of files and directories that were removed.
+    - `undo`: the name of the snapshot that contains the replaced and removed files, or empty if there are none.
+    - `warnings`: where the result differs from the snapshot, and where more users have access than before.
+    """
 
     restored: int
     removed: int
@@ -53,7 +59,11 @@ class RestoredFiles(NamedTuple):
 
 
 class FileRestoreOptions(NamedTuple):
-    """What to restore. `path` and `to` start at the session's root, the volume's `top`. `files` start at `path`; none = all."""
+    """What to restore, and where.
+
+    `path` and `to` are relative to the session's root, whose path in the volume is `top`. `files` are relative to `path`. If
+    `files` is empty, everything is restored.
+    """
 
     top: bytes
     path: bytes
@@ -62,31 +72,31 @@ class FileRestoreOptions(NamedTuple):
     to: bytes | None
 
 
-async def restore(meta: CommandSession, cred: pb.Cred, wanted: FileRestoreOptions) -> RestoredFiles:
+async def restore(meta: CommandSession, cred: pb.Cred, options: FileRestoreOptions) -> RestoredFiles:
     """Restore files from a snapshot. Raises FsError, whose detail names the file and the undo snapshot."""
     if (terms := meta.terms).squash:
         cred = pb.Cred(uid=terms.users[0], gid=terms.groups[0], groups=terms.groups)
-    tree, path = _Tree(meta, cred, Losses()), _names(wanted.path)
-    files = _outermost([_names(one) for one in wanted.files])
-    if wanted.to is not None and len(files) > 1:
+    tree, path = _Tree(meta, cred, Losses()), _names(options.path)
+    files = _outermost([_names(file) for file in options.files])
+    if options.to is not None and len(files) > 1:
         raise FsError(errno.EINVAL, "only one file or directory can be restored to another place")
     live = await tree.directory(path)
-    at = Snapshots(meta, cred, b"/" + b"/".join(_names(wanted.top) + path), live)
-    snapshot = await at.find(wanted.name)
+    snapshots = Snapshots(meta, cred, b"/" + b"/".join(_names(options.top) + path), live)
+    snapshot = await snapshots.find(options.name)
     root = await tree.getattr(snapshot.root)
-    ways = [await tree.way(root, names) for names in files]  # a wrong name must fail before anything changes
-    if wanted.to is not None:
-        to = _names(wanted.to)
+    chains = [await tree.resolve_chain(root, names) for names in files]  # a wrong name must fail before anything changes
+    if options.to is not None:
+        to = _names(options.to)
         if not to or await tree.lookup(parent := await tree.parent_of(to), to[-1]) is not None:
-            raise FsError(errno.EEXIST, "the new place exists; name one that does not")
-        await tree.clone(ways[0][-1], parent, to[-1], to[-1])
+            raise FsError(errno.EEXIST, "the destination already exists; choose a path that does not exist yet")
+        await tree.clone(chains[0][-1], parent, to[-1], to[-1])
         return RestoredFiles(1, 0, "", tuple(tree.losses.lines()))
-    walk = _Walk(tree, at)
-    for names, way in zip(files, ways, strict=True):
+    walk = _Walk(tree, snapshots)
+    for names, chain in zip(files, chains, strict=True):
         if not live:
-            await walk.run(partial(walk.descend, await tree.parent_of(path), (path[-1], *names), way))
+            await walk.run(partial(walk.descend, await tree.parent_of(path), (path[-1], *names), chain))
         elif names:
-            await walk.run(partial(walk.descend, live, names, way[1:], root))
+            await walk.run(partial(walk.descend, live, names, chain[1:], root))
         else:
             await walk.run(partial(walk.merge, root, live, b""))
     return RestoredFiles(walk.restored, walk.removed, walk.undo, tuple(tree.losses.lines()))
@@ -100,19 +110,19 @@ def _names(path: bytes) -> _Names:
 
 
 def _outermost(files: list[_Names]) -> list[_Names]:
-    """The paths that are not inside another one."""
-    kept: list[_Names] = []
+    """Return the paths that are not inside another of the paths. Without any path, return the root."""
+    outermost: list[_Names] = []
     for names in sorted(files):
-        if not kept or names[: len(kept[-1])] != kept[-1]:
-            kept.append(names)
-    return kept or [()]
+        if not outermost or names[: len(outermost[-1])] != outermost[-1]:
+            outermost.append(names)
+    return outermost or [()]
 
 
 def _is_directory(attr: Attr) -> bool:
     return stat.S_ISDIR(mode_of(attr))
 
 
-def _original(attr: Attr) -> int:
+def _live_ino(attr: Attr) -> int:
     return namespace.split(attr.ino)[1]
 
 
@@ -122,7 +132,7 @@ def _not_a_directory(name: bytes) -> FsError:
 
 
 class _Tree(NamedTuple):
-    """Requests as one user, about live inodes and those of snapshots."""
+    """Sends requests about live inodes and snapshot inodes, with one user's credentials."""
 
     meta: CommandSession
     cred: pb.Cred
@@ -137,14 +147,14 @@ class _Tree(NamedTuple):
         return None
 
     async def directory(self, names: _Names) -> int:
-        """The directory at a path from the session's root, or 0."""
+        """Return the inode number of the directory at a path from the session's root, or 0 if it does not exist."""
         ino = self.meta.root
         for name in names:
-            if (found := await self.lookup(ino, name)) is None:
+            if (attr := await self.lookup(ino, name)) is None:
                 return 0
-            if not _is_directory(found):
+            if not _is_directory(attr):
                 raise _not_a_directory(name)
-            ino = found.ino
+            ino = attr.ino
         return ino
 
     async def parent_of(self, names: _Names) -> int:
@@ -152,26 +162,26 @@ class _Tree(NamedTuple):
             raise FsError(errno.ENOENT, f"the directory above {os.fsdecode(names[-1])} does not exist; create it first")
         return ino
 
-    async def way(self, root: Attr, names: _Names) -> list[Attr]:
-        """The root of a snapshot, and what each name of a path in it leads to."""
-        way = [root]
+    async def resolve_chain(self, root: Attr, names: _Names) -> list[Attr]:
+        """Resolve a path in a snapshot. Return the attributes of `root`, followed by those of each component."""
+        chain = [root]
         for name in names:
-            if not _is_directory(way[-1]) or (found := await self.lookup(way[-1].ino, name)) is None:
-                shown = os.fsdecode(b"/".join(names))
-                raise FsError(errno.ENOENT, f"the snapshot has no {shown}; name files relative to its directory")
-            way.append(found)
-        return way
+            if not _is_directory(chain[-1]) or (attr := await self.lookup(chain[-1].ino, name)) is None:
+                path = os.fsdecode(b"/".join(names))
+                raise FsError(errno.ENOENT, f"the snapshot has no {path}; name files relative to its directory")
+            chain.append(attr)
+        return chain
 
     async def entries(self, ino: int) -> dict[bytes, Attr]:
-        found, after, page = dict[bytes, Attr](), 0, pb.Response()
+        entries, after, page = dict[bytes, Attr](), 0, pb.Response()
         while not page.eof:
-            asked = pb.ReadDir(ino=ino, after=after, limit=_PAGE, attrs=True, cred=self.cred)
-            page = await self.meta.read(pb.Request(readdir=asked))
+            request = pb.ReadDir(ino=ino, after=after, limit=_PAGE_ENTRIES, attrs=True, cred=self.cred)
+            page = await self.meta.read(pb.Request(readdir=request))
             for entry in page.entries:
                 after = entry.cookie
                 if (attr := parse(entry.attr) if entry.attr else await self.lookup(ino, entry.name)) is not None:
-                    found[entry.name] = attr
-        return found
+                    entries[entry.name] = attr
+        return entries
 
     async def xattrs(self, attr: Attr) -> dict[bytes, bytes]:
         """The inode's extended attributes that the user may set, except the ACLs."""
@@ -185,8 +195,8 @@ class _Tree(NamedTuple):
         }
 
     async def permissions(self, attr: Attr) -> Permissions:
-        lists = [] if lacks_xattrs(attr) else [await self._value(attr, name) for name in acl.NAMES]
-        return Permissions(attr.fields.uid, attr.fields.gid, mode_of(attr), *lists)
+        acls = [] if lacks_xattrs(attr) else [await self._value(attr, name) for name in acl.NAMES]
+        return Permissions(attr.fields.uid, attr.fields.gid, mode_of(attr), *acls)
 
     async def own_protection(self, directory: Attr) -> list[Loss]:
         return protection.named_in(await self._value(directory, protection.ATTRIBUTE))
@@ -200,9 +210,9 @@ class _Tree(NamedTuple):
         self.losses.add(losses, path.lstrip(b"/"))
 
     async def clone(self, old: Attr, parent: int, name: bytes, path: bytes) -> int:
-        made = await self.meta.change(pb.Request(clone=pb.Clone(ino=old.ino, parent=parent, name=name, cred=self.cred)))
-        self.losses.add_encoded(made.losses, path.lstrip(b"/"))
-        return parse(made.attr).ino
+        response = await self.meta.change(pb.Request(clone=pb.Clone(ino=old.ino, parent=parent, name=name, cred=self.cred)))
+        self.losses.add_encoded(response.losses, path.lstrip(b"/"))
+        return parse(response.attr).ino
 
     async def unlink(self, parent: int, name: bytes) -> None:
         await self.meta.change(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=self.cred)))
@@ -212,15 +222,19 @@ _Step = Callable[[], Awaitable[None]]
 
 
 class _Walk:
-    """One restore in place. Steps wait on a stack, because a tree may be deeper than Python's. `path` arguments are for
-    messages."""
+    """One in-place restore.
 
-    def __init__(self, tree: _Tree, at: Snapshots) -> None:
-        self._tree, self._at = tree, at
+    Pending steps are kept on an explicit stack, because a tree may be deeper than Python's recursion limit. The `path`
+    arguments are used only in messages.
+    """
+
+    def __init__(self, tree: _Tree, snapshots: Snapshots) -> None:
+        self._tree, self._snapshots = tree, snapshots
         self._change, self._cred = tree.meta.change, tree.cred
         self._steps: list[_Step] = []
         self._links: dict[int, int] = {}  # files of the snapshot with several names -> their clones
-        self._barriers: dict[int, list[Permissions]] = {}  # directories of the snapshot -> what no longer protects them
+        # Maps a directory of the snapshot to the old permissions of its ancestors that no longer protect it.
+        self._barriers: dict[int, list[Permissions]] = {}
         self._undo_slot = 0
         self.undo = ""
         self.restored = self.removed = 0
@@ -231,108 +245,119 @@ class _Walk:
             await self._steps.pop()()
 
     @contextlib.contextmanager
-    def _about(self, path: bytes) -> Iterator[None]:
+    def _error_context(self, path: bytes) -> Iterator[None]:
         try:
             yield
         except FsError as error:
-            why = f"{os.fsdecode(path).lstrip('/') or '.'}: {error.detail or os.strerror(error.errno)}"
+            detail = f"{os.fsdecode(path).lstrip('/') or '.'}: {error.detail or os.strerror(error.errno)}"
             if self.undo:
-                why += f". The restore is incomplete; the snapshot {self.undo} has what it replaced"
-            raise FsError(error.errno, why) from error
+                detail += f". The restore is incomplete; the snapshot {self.undo} has what it replaced"
+            raise FsError(error.errno, detail) from error
 
-    async def descend(self, parent: int, names: _Names, way: list[Attr], old_parent: Attr | None = None) -> None:
-        """Restore the last name of a path, and create the directories before it that are missing."""
+    async def descend(self, parent: int, names: _Names, chain: list[Attr], old_parent: Attr | None = None) -> None:
+        """Restore the last component of a path, after creating its missing ancestors."""
         path, tree = b"/".join(names), self._tree
-        with self._about(path):
-            above = [] if old_parent is None else [(old_parent, await tree.getattr(parent))]
-            for depth, (name, old) in enumerate(zip(names[:-1], way, strict=False), 1):
+        with self._error_context(path):
+            ancestors = [] if old_parent is None else [(old_parent, await tree.getattr(parent))]
+            for depth, (name, old) in enumerate(zip(names[:-1], chain, strict=False), 1):
                 if (live := await self._tree.lookup(parent, name)) is None:
-                    await self._find_barriers(old, above)
-                    above.clear()  # the new directory protects everything below it
-                    made = pb.MkDir(parent=parent, name=name, mode=stat.S_IRWXU, cred=self._cred)
-                    live = parse((await self._change(pb.Request(mkdir=made))).attr)
+                    await self._find_barriers(old, ancestors)
+                    ancestors.clear()  # the new directory protects everything below it
+                    mkdir = pb.MkDir(parent=parent, name=name, mode=stat.S_IRWXU, cred=self._cred)
+                    live = parse((await self._change(pb.Request(mkdir=mkdir))).attr)
                     # The servers protect a clone according to the permissions that its directories have at that moment.
-                    wanted = self._settable(await self._confined(old), present := await tree.permissions(live))
-                    writable = wanted.with_entries(acl.with_mode(wanted.entries(), wanted.mode | stat.S_IRWXU))
-                    await self._set_permissions(live.ino, present, writable)
-                    self._steps.append(partial(self._attributes, old, live.ino, b"/".join(names[:depth]), is_new=True))
+                    confined = await self._confined(old)
+                    current = await tree.permissions(live)
+                    target = self._settable(confined, current)
+                    writable = target.with_entries(acl.with_mode(target.entries(), target.mode | stat.S_IRWXU))
+                    await self._set_permissions(live.ino, current, writable)
+                    self._steps.append(partial(self._restore_attributes, old, live.ino, b"/".join(names[:depth]), is_new=True))
                 elif not _is_directory(live):
                     raise _not_a_directory(name)
                 else:
-                    above.append((old, live))
+                    ancestors.append((old, live))
                 parent = live.ino
-            if _is_directory(way[-1]):
-                await self._find_barriers(way[-1], above)
-            self._plan(way[-1], await self._tree.lookup(parent, names[-1]), parent, names[-1], path)
+            if _is_directory(chain[-1]):
+                await self._find_barriers(chain[-1], ancestors)
+            self._plan(chain[-1], await self._tree.lookup(parent, names[-1]), parent, names[-1], path)
 
-    async def _find_barriers(self, directory: Attr, above: list[tuple[Attr, Attr]]) -> None:
-        """Record what no longer protects a directory of the snapshot. `above`: its ancestors, each then and now."""
-        pairs = [(await self._tree.permissions(old), await self._tree.permissions(live)) for old, live in above]
-        left, entered = ([pair[side] for pair in pairs if pair[0] != pair[1]] for side in (0, 1))
-        self._barriers[directory.ino] = protection.barriers_left(left, entered, self._cred.uid)
+    async def _find_barriers(self, directory: Attr, ancestors: list[tuple[Attr, Attr]]) -> None:
+        """Record which old permissions of its ancestors no longer protect a directory of the snapshot.
+
+        `ancestors` has a pair of attributes for each ancestor: those in the snapshot, and the live ones.
+        """
+        pairs = [(await self._tree.permissions(old), await self._tree.permissions(live)) for old, live in ancestors]
+        changed = [(before, after) for before, after in pairs if before != after]
+        old_permissions = [before for before, _ in changed]
+        live_permissions = [after for _, after in changed]
+        self._barriers[directory.ino] = protection.barriers_left(old_permissions, live_permissions, self._cred.uid)
 
     async def merge(self, old: Attr, ino: int, path: bytes) -> None:
-        with self._about(path):
-            then, now = await self._tree.entries(old.ino), await self._tree.entries(ino)
-            await self._close(old, ino, path)
-        self._steps.append(partial(self._attributes, old, ino, path, is_new=False))
-        for name, attr in reversed(then.items()):
-            self._plan(attr, now.pop(name, None), ino, name, path + b"/" + name)
-        for name, attr in now.items():  # these run first, and so free quota
-            if not (_is_directory(attr) and inode_flags_of(attr) & TRASH):  # no snapshot has it, so it stays
+        """Plan the steps that make the live directory `ino` equal to the snapshot's directory `old`."""
+        with self._error_context(path):
+            old_entries, live_entries = await self._tree.entries(old.ino), await self._tree.entries(ino)
+            await self._restrict_access(old, ino, path)
+        self._steps.append(partial(self._restore_attributes, old, ino, path, is_new=False))
+        for name, attr in reversed(old_entries.items()):
+            self._plan(attr, live_entries.pop(name, None), ino, name, path + b"/" + name)
+        for name, attr in live_entries.items():  # the removals run first, which frees quota
+            if not (_is_directory(attr) and inode_flags_of(attr) & TRASH):  # snapshots exclude the trash, so keep it
                 self._plan(None, attr, ino, name, path + b"/" + name)
 
-    async def _close(self, old: Attr, ino: int, path: bytes) -> None:
-        """Make a directory private until its files are back, if it admits more users than it did then."""
-        then, now = await self._confined(old), await self._tree.permissions(await self._tree.getattr(ino))
-        if self._cred.uid not in (0, now.uid):
+    async def _restrict_access(self, old: Attr, ino: int, path: bytes) -> None:
+        """Make a directory private until its files are restored, if it now admits more users than in the snapshot."""
+        original, current = await self._confined(old), await self._tree.permissions(await self._tree.getattr(ino))
+        if self._cred.uid not in (0, current.uid):
             return
-        self._note_reopened(then, now, path)
-        if now.admitted_beyond(then, os.R_OK | os.X_OK) or (self._cred.uid == 0 and now.uid != then.uid):
-            await self._save()
-            await self._make_private(ino, now, self._settable(then, now))
+        self._note_reopened(original, current, path)
+        if current.admitted_beyond(original, os.R_OK | os.X_OK) or (self._cred.uid == 0 and current.uid != original.uid):
+            await self._ensure_undo_snapshot()
+            await self._make_private(ino, current, self._settable(original, current))
 
     async def _confined(self, old: Attr) -> Permissions:
-        """A directory's old permissions, reduced if a directory above it has been opened since, and is not restored."""
+        """Return a directory's old permissions, narrowed if an ancestor that is not restored has become more permissive."""
         return (await self._tree.permissions(old)).copied_by(self._cred.uid, self._barriers.get(old.ino, ()))
 
-    def _note_reopened(self, then: Permissions, now: Permissions, path: bytes) -> None:
-        if then.mode & ~now.mode & 0o077 or then.admitted_beyond(now, os.R_OK | os.X_OK):
+    def _note_reopened(self, original: Permissions, current: Permissions, path: bytes) -> None:
+        if original.mode & ~current.mode & 0o077 or original.admitted_beyond(current, os.R_OK | os.X_OK):
             self._tree.note([Loss.REOPENED], path)
 
-    def _settable(self, then: Permissions, now: Permissions) -> Permissions:
-        """As much of a directory's old permissions as the user may give it."""
+    def _settable(self, original: Permissions, current: Permissions) -> Permissions:
+        """Return as much of a directory's original permissions as the user is allowed to set."""
         if self._cred.uid == 0:
-            return then
+            return original
         groups = self._cred.gid, *self._cred.groups
-        wanted = then.owned_by(now.uid, then.gid if then.gid in groups else now.gid)
-        keeps_setgid = wanted == now or wanted.gid in groups  # a chmod by somebody outside the group clears it
-        return wanted if keeps_setgid else wanted._replace(mode=wanted.mode & ~stat.S_ISGID)
+        target = original.owned_by(current.uid, original.gid if original.gid in groups else current.gid)
+        keeps_setgid = target == current or target.gid in groups  # a chmod by somebody outside the group clears it
+        return target if keeps_setgid else target._replace(mode=target.mode & ~stat.S_ISGID)
 
-    async def _make_private(self, ino: int, now: Permissions, owners: Permissions) -> None:
-        valid, mode = FATTR_MODE | FATTR_UID | FATTR_GID, now.mode & 0o7000 | stat.S_IRWXU
+    async def _make_private(self, ino: int, current: Permissions, owners: Permissions) -> None:
+        valid, mode = FATTR_MODE | FATTR_UID | FATTR_GID, current.mode & 0o7000 | stat.S_IRWXU
         change = pb.SetAttr(ino=ino, valid=valid, mode=mode, uid=owners.uid, gid=owners.gid, cred=self._cred)
         await self._change(pb.Request(setattr=change))
 
-    async def _set_permissions(self, ino: int, now: Permissions, wanted: Permissions) -> None:
-        if wanted._replace(mode=now.mode) != now:  # a mixture of old and new could admit more than either
-            await self._make_private(ino, now, wanted)
-        for name, before, value in ((acl.DEFAULT, now.default, wanted.default), (acl.ACCESS, now.access, wanted.access)):
+    async def _set_permissions(self, ino: int, current: Permissions, target: Permissions) -> None:
+        if target._replace(mode=current.mode) != current:  # a mixture of both could admit more users than either
+            await self._make_private(ino, current, target)
+        for name, before, value in (
+            (acl.DEFAULT, current.default, target.default),
+            (acl.ACCESS, current.access, target.access),
+        ):
             if value != before:
                 change = pb.SetXattr(ino=ino, name=name, value=value or acl.encode(()), cred=self._cred)
                 await self._change(pb.Request(setxattr=change))
-        if wanted != now:
-            mode = pb.SetAttr(ino=ino, valid=FATTR_MODE, mode=wanted.mode & 0o7777, cred=self._cred)
+        if target != current:
+            mode = pb.SetAttr(ino=ino, valid=FATTR_MODE, mode=target.mode & 0o7777, cred=self._cred)
             await self._change(pb.Request(setattr=mode))
 
     def _plan(self, old: Attr | None, live: Attr | None, parent: int, name: bytes, path: bytes) -> None:
-        """Push the steps for one name, the last one first. A junction stays as it is."""
+        """Push the steps for one name, in reverse order of execution. Junctions are left unchanged."""
         if live is not None and inode_flags_of(live) & JUNCTION:
             return
         if old is not None and live is not None and _is_directory(old) == _is_directory(live):
             if _is_directory(old):
                 self._steps.append(partial(self.merge, old, live.ino, path))
-            elif (_original(old), old.version) != (live.ino, live.version):
+            elif (_live_ino(old), old.version) != (live.ino, live.version):
                 self._steps.append(partial(self._replace, old, live, parent, name, path))
             return
         if old is not None:
@@ -343,7 +368,7 @@ class _Walk:
                 self._steps.append(partial(self._empty, live.ino, path))
 
     async def _add(self, old: Attr, parent: int, name: bytes, path: bytes) -> None:
-        with self._about(path):
+        with self._error_context(path):
             await self._copy(old, parent, name, path)
         self.restored += 1
 
@@ -357,9 +382,10 @@ class _Walk:
 
     async def _replace(self, old: Attr, live: Attr, parent: int, name: bytes, path: bytes) -> None:
         """Replace a file atomically by its old version, so that programs always find one version or the other."""
-        staged = STAGED + b"%x" % _original(old)  # the same in each run, which so removes what a crash has left
-        with self._about(path):
-            await self._save()
+        # Every run uses the same name, so it removes a clone that a crashed run has left behind.
+        staged = STAGED + b"%x" % _live_ino(old)
+        with self._error_context(path):
+            await self._ensure_undo_snapshot()
             if await self._tree.lookup(parent, staged) is not None:
                 await self._require_saved(parent, staged)
                 await self._tree.unlink(parent, staged)
@@ -368,8 +394,8 @@ class _Walk:
             await self._copy(old, parent, staged, path)
             try:
                 await self._require_saved(parent, name)
-                moving = pb.Rename(parent=parent, name=staged, parent2=parent, name2=name, cred=self._cred)
-                await self._change(pb.Request(rename=moving))
+                rename = pb.Rename(parent=parent, name=staged, parent2=parent, name2=name, cred=self._cred)
+                await self._change(pb.Request(rename=rename))
             except FsError:
                 with contextlib.suppress(FsError):
                     await self._tree.unlink(parent, staged)
@@ -377,12 +403,12 @@ class _Walk:
         self.restored += 1
 
     async def _empty(self, ino: int, path: bytes) -> None:
-        with self._about(path):
+        with self._error_context(path):
             for name, attr in (await self._tree.entries(ino)).items():
                 self._plan(None, attr, ino, name, path + b"/" + name)
 
     async def _remove(self, live: Attr, parent: int, name: bytes, path: bytes) -> None:
-        with self._about(path):
+        with self._error_context(path):
             await self._require_saved(parent, name)
             if _is_directory(live):
                 self._tree.note([loss for loss in await self._tree.own_protection(live) if loss in SETTINGS], path)
@@ -391,52 +417,53 @@ class _Walk:
                 await self._tree.unlink(parent, name)
         self.removed += 1
 
-    async def _attributes(self, old: Attr, ino: int, path: bytes, *, is_new: bool) -> None:
-        """Give a directory the attributes of then, as far as the user may. It keeps its present quota and policy."""
-        with self._about(path):
+    async def _restore_attributes(self, old: Attr, ino: int, path: bytes, *, is_new: bool) -> None:
+        """Restore a directory's attributes, as far as the user is allowed to. Its current quota and policy are kept."""
+        with self._error_context(path):
             tree, cred = self._tree, self._cred
             live = await tree.getattr(ino)
-            if _original(old) != ino and (settings := await tree.own_protection(old)):
-                kept = await tree.own_protection(live)
-                tree.note([loss for loss in settings if loss not in kept], path)
-            before, present = await tree.permissions(old), await tree.permissions(live)
-            if cred.uid not in (0, present.uid):
-                tree.note(before.lost_in(present, Loss.PERMISSIONS), path)
+            if _live_ino(old) != ino and (settings := await tree.own_protection(old)):
+                live_settings = await tree.own_protection(live)
+                tree.note([loss for loss in settings if loss not in live_settings], path)
+            original, current = await tree.permissions(old), await tree.permissions(live)
+            if cred.uid not in (0, current.uid):
+                tree.note(original.lost_in(current, Loss.PERMISSIONS), path)
                 return
-            wanted, mtime_ns = self._settable(await self._confined(old), present), times_of(old)[1]
-            tree.note(before.lost_in(wanted), path)
-            then, now = await tree.xattrs(old), await tree.xattrs(live)
-            if (then, wanted) != (now, present) and not is_new:
-                await self._save()
-            for name in now.keys() - then.keys():
+            target = self._settable(await self._confined(old), current)
+            mtime_ns = times_of(old)[1]
+            tree.note(original.lost_in(target), path)
+            old_xattrs, live_xattrs = await tree.xattrs(old), await tree.xattrs(live)
+            if (old_xattrs, target) != (live_xattrs, current) and not is_new:
+                await self._ensure_undo_snapshot()
+            for name in live_xattrs.keys() - old_xattrs.keys():
                 await self._change(pb.Request(removexattr=pb.RemoveXattr(ino=ino, name=name, cred=cred)))
-            for name, value in then.items() - now.items():
+            for name, value in old_xattrs.items() - live_xattrs.items():
                 await self._change(pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value, cred=cred)))
-            await self._set_permissions(ino, present, wanted)
+            await self._set_permissions(ino, current, target)
             if mtime_ns != times_of(live)[1]:
                 change = pb.SetAttr(ino=ino, valid=FATTR_MTIME, cred=cred)
                 change.mtime_s, change.mtime_ns = wide_times.split(mtime_ns)
                 await self._change(pb.Request(setattr=change))
 
-    async def _save(self) -> None:
+    async def _ensure_undo_snapshot(self) -> None:
         if self.undo:
             return
         name = f"{UNDO}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(2)}"
         try:
-            self._undo_slot = catalog.slot_of(await self._at.create(name.encode(), UNDO))
+            self._undo_slot = catalog.slot_of(await self._snapshots.create(name.encode(), UNDO))
         except FsError as error:
-            why = error.detail or os.strerror(error.errno)
+            reason = error.detail or os.strerror(error.errno)
             raise FsError(
-                error.errno, f"cannot keep its present state in a snapshot: {why}. Restore under a new name (--to)"
+                error.errno, f"cannot keep its present state in a snapshot: {reason}. Restore under a new name (--to)"
             ) from error
         self.undo = name
 
     async def _require_saved(self, parent: int, name: bytes) -> None:
-        """Raise EBUSY unless the undo snapshot has the data that this name has now."""
-        await self._save()
+        """Raise EBUSY unless the undo snapshot contains the current data of this file."""
+        await self._ensure_undo_snapshot()
         parents = namespace.number_in(self._undo_slot, parent), parent
-        saved, live = await asyncio.gather(*[self._tree.lookup(one, name) for one in parents])
+        saved, live = await asyncio.gather(*[self._tree.lookup(ino, name) for ino in parents])
         if live is None:
             return
-        if saved is None or (_original(saved), saved.fields.data_version) != (live.ino, live.fields.data_version):
+        if saved is None or (_live_ino(saved), saved.fields.data_version) != (live.ino, live.fields.data_version):
             raise FsError(errno.EBUSY, "it changed during the restore; stop the program that writes it, and restore again")

@@ -12,9 +12,10 @@ from typing import Final, Protocol
 from keelfs.base.errors import FsError
 from keelfs.protos import meta_pb2 as pb
 
-#: A list counts what deletions free with so many further requests. Each covers some 70 chunks, and takes about 10 ms.
+#: How many extra requests a listing may send to measure the space that deleting each snapshot would free. A request covers
+#: about 70 chunks, and takes about 10 ms.
 COUNTS: Final = 500
-_COUNTS_OF_ONE: Final = 50
+_COUNTS_FOR_DETAILS: Final = 50
 
 
 class SnapshotRequests(Protocol):
@@ -28,10 +29,15 @@ class SnapshotRequests(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SnapshotDetails:
-    """A snapshot for users. `size` (bytes), `files` and `directories` describe its tree. `kept_bytes` and `kept_inodes`: the
-    old versions charged to it. Deleting it frees `frees` bytes, or at least as many if `frees_more`. `period`: of its schedule.
-    `former_path`: from the volume's root, if its directory was removed or moved since, or is a subdirectory in a
-    recursive list; otherwise empty."""
+    """The description of a snapshot for users.
+
+    - `size` (in bytes), `files` and `directories` describe its tree.
+    - `kept_bytes` and `kept_inodes` count the old versions that are charged to it.
+    - `frees` is the number of bytes that deleting it would free. If `frees_more` is set, this is only a lower bound.
+    - `period` is the period of the schedule that created it.
+    - `former_path` is its directory's path from the volume's root. It is empty unless that directory has since been removed or
+      moved, or is a subdirectory in a recursive listing.
+    """
 
     name: str
     created_ns: int
@@ -50,8 +56,10 @@ class SnapshotDetails:
 
 @dataclass(frozen=True, slots=True)
 class Snapshots:
-    """The snapshots at `path`, which starts at the volume's root with "/". `ino` is the directory there, or 0 if there is none.
-    Methods raise FsError."""
+    """The snapshots of one directory. Methods raise FsError.
+
+    `path` is the directory's absolute path in the volume. `ino` is its inode number, or 0 if it does not exist.
+    """
 
     meta: SnapshotRequests
     cred: pb.Cred
@@ -64,40 +72,48 @@ class Snapshots:
         return (await self.meta.change(pb.Request(create_snapshot=create))).snapshot
 
     async def all(self, counts: int = COUNTS, *, recursive: bool = False) -> list[SnapshotDetails]:
-        """The directory's snapshots, and those of directories that were at or below the path. The oldest comes first.
-        `counts`: see COUNTS. `recursive`: also those of the directories below it."""
-        own = await self._list(b"", b"")
-        found = {one.number: one for one in (*await self._list(self.path, b"", recursive=recursive), *own)}
-        for one in sorted(found.values(), key=lambda one: one.kept_bytes):  # a large one must not leave all others uncounted
-            counts -= await self._count_on(one, counts, recursive=recursive)
-        return [_described(found[number]) for number in sorted(found)]
+        """List the directory's snapshots, and those of directories that used to be at or below its path, oldest first.
+
+        `counts` limits the requests that measure `frees` (see COUNTS). `recursive` includes the snapshots of subdirectories.
+        """
+        own_snapshots = await self._list(b"", b"")
+        displaced = await self._list(self.path, b"", recursive=recursive)
+        by_number = {info.number: info for info in (*displaced, *own_snapshots)}
+        # Start with the smallest, so that one large snapshot cannot use up the requests of all others.
+        for info in sorted(by_number.values(), key=lambda info: info.kept_bytes):
+            counts -= await self._measure_frees(info, counts, recursive=recursive)
+        return [_details_of(by_number[number]) for number in sorted(by_number)]
 
     async def details(self, name: bytes) -> SnapshotDetails:
-        """Describe one snapshot, which may be a backup's, with a short count of what deleting it frees."""
-        number, path = (info := await self._named(name)).number, info.path
-        asked = pb.MeasureSnapshot(ino=self.ino or self.meta.root, displaced=path, number=number, cred=self.cred)
-        page = (await self.meta.read(pb.Request(measure_snapshot=asked))).snapshots
+        """Describe one snapshot, which may belong to a backup. Only a few requests are spent on measuring `frees`."""
+        info = await self._named(name)
+        number, path = info.number, info.path
+        request = pb.MeasureSnapshot(ino=self.ino or self.meta.root, displaced=path, number=number, cred=self.cred)
+        page = (await self.meta.read(pb.Request(measure_snapshot=request))).snapshots
         info = page[0] if page else info
-        await self._count_on(info, _COUNTS_OF_ONE)
-        return _described(info)
+        await self._measure_frees(info, _COUNTS_FOR_DETAILS)
+        return _details_of(info)
 
-    async def _count_on(self, one: pb.SnapshotInfo, most: int, *, recursive: bool = False) -> int:
-        """Add to `one.frees` with at most so many requests. Returns how many it made."""
-        dropped, made = Counter({shared.slice: shared.dropped for shared in one.shared}), 0
-        while one.frees_next and made < most:
-            made += 1
-            asked = pb.MeasureSnapshot(ino=self.ino or self.meta.root, displaced=one.path, number=one.number, cred=self.cred)
-            asked.after, asked.recursive = one.frees_next, recursive
-            parts = (await self.meta.read(pb.Request(measure_snapshot=asked))).snapshots
+    async def _measure_frees(self, info: pb.SnapshotInfo, requests_max: int, *, recursive: bool = False) -> int:
+        """Continue to measure `info.frees`, with at most `requests_max` requests. Return the number of requests sent."""
+        dropped = Counter({shared.slice: shared.dropped for shared in info.shared})
+        request_count = 0
+        while info.frees_next and request_count < requests_max:
+            request_count += 1
+            request = pb.MeasureSnapshot(
+                ino=self.ino or self.meta.root, displaced=info.path, number=info.number, cred=self.cred
+            )
+            request.after, request.recursive = info.frees_next, recursive
+            parts = (await self.meta.read(pb.Request(measure_snapshot=request))).snapshots
             if not parts:  # deleted meanwhile
                 break
-            one.frees, one.frees_next = one.frees + parts[0].frees, parts[0].frees_next
+            info.frees, info.frees_next = info.frees + parts[0].frees, parts[0].frees_next
             for shared in parts[0].shared:
                 dropped[shared.slice] += shared.dropped
                 if dropped[shared.slice] >= shared.owners:
-                    one.frees += shared.size
+                    info.frees += shared.size
                     del dropped[shared.slice]
-        return made
+        return request_count
 
     async def delete(self, name: bytes) -> None:
         delete = pb.DeleteSnapshot(number=await self.number_of(name), cred=self.cred)
@@ -109,9 +125,9 @@ class Snapshots:
 
     async def schedule(self) -> dict[str, int]:
         """How many snapshots the directory's schedule keeps, by period."""
-        asked = pb.GetSchedule(ino=self._directory(), cred=self.cred)
-        kept = (await self.meta.read(pb.Request(get_schedule=asked))).schedule
-        return {period: kept.get(period, 0) for period in ("hourly", "daily", "weekly")}
+        request = pb.GetSchedule(ino=self._directory(), cred=self.cred)
+        schedule = (await self.meta.read(pb.Request(get_schedule=request))).schedule
+        return {period: schedule.get(period, 0) for period in ("hourly", "daily", "weekly")}
 
     async def set_schedule(self, hourly: int, daily: int, weekly: int) -> None:
         if not all(0 <= count < 1 << 32 for count in (hourly, daily, weekly)):
@@ -123,18 +139,20 @@ class Snapshots:
         return (await self.find(name)).number
 
     async def find(self, name: bytes) -> pb.SnapshotInfo:
-        """The directory's snapshot of this name, or else the newest of a directory that had its path. EPERM for that of a
-        backup, which the servers only list."""
+        """Return the directory's snapshot with this name, or else the newest such snapshot of a directory that had its path.
+
+        Raises EPERM if the snapshot belongs to a backup, because the servers only list those.
+        """
         if (info := await self._named(name)).backup:
             advice = "an administrator gets its files with `keelfs backup restore`, and deletes it with `keelfs backup delete`"
-            raise FsError(errno.EPERM, f"{os.fsdecode(name)} is a backup's, and cannot be read or changed; {advice}")
+            raise FsError(errno.EPERM, f"{os.fsdecode(name)} belongs to a backup, and cannot be read or changed; {advice}")
         return info
 
     async def _named(self, name: bytes) -> pb.SnapshotInfo:
         for displaced in (b"", self.path) if name else ():
-            for one in await self._list(displaced, name):
-                if one.path == displaced:
-                    return one
+            for info in await self._list(displaced, name):
+                if info.path == displaced:
+                    return info
         raise FsError(errno.ENOENT, f"the directory has no snapshot {os.fsdecode(name)}; see `keelfs snapshot list`")
 
     def _directory(self) -> int:
@@ -143,20 +161,21 @@ class Snapshots:
         return self.ino
 
     async def _list(self, displaced: bytes, name: bytes, *, recursive: bool = False) -> list[pb.SnapshotInfo]:
-        found, page = list[pb.SnapshotInfo](), pb.Response(eof=not (self.ino or displaced))
+        snapshots = list[pb.SnapshotInfo]()
+        page = pb.Response(eof=not (self.ino or displaced))
         while not page.eof:
             ino = self.ino or self.meta.root
-            asked = pb.ListSnapshots(
+            request = pb.ListSnapshots(
                 ino=ino, displaced=displaced, name=name, after=page.next_after, cred=self.cred, recursive=recursive
             )
-            page = await self.meta.read(pb.Request(list_snapshots=asked))
-            found += page.snapshots
-        return found
+            page = await self.meta.read(pb.Request(list_snapshots=request))
+            snapshots += page.snapshots
+        return snapshots
 
 
-def _described(one: pb.SnapshotInfo) -> SnapshotDetails:
-    tree, space = (one.size, one.files, one.directories), (one.kept_bytes, one.kept_inodes, one.frees)
-    name, path = os.fsdecode(one.name), os.fsdecode(one.path)
+def _details_of(info: pb.SnapshotInfo) -> SnapshotDetails:
+    tree, space = (info.size, info.files, info.directories), (info.kept_bytes, info.kept_inodes, info.frees)
+    name, path = os.fsdecode(info.name), os.fsdecode(info.path)
     return SnapshotDetails(
-        name, one.created_ns, *tree, *space, bool(one.frees_next), tuple(one.holds), one.period, one.backup, path
+        name, info.created_ns, *tree, *space, bool(info.frees_next), tuple(info.holds), info.period, info.backup, path
     )

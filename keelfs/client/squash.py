@@ -1,7 +1,7 @@
 """Maps callers to an anonymous user: root squash and all squash, as in NFS.
 
 A mapped caller is `anon`, without groups and privileges. The mounting kernel knows only the original caller, so the server
-checks all that a mapped caller does (`Caller.enforce`): changes, opens, listings, lookups, access(2). The kernel caches no
+checks every call of a mapped caller (`Caller.enforce`): changes, opens, listings, lookups, access(2). The kernel caches no
 names on such a mount, so that every lookup is checked (mount.py).
 
     root    root is mapped. The kernel checks all other users (default_permissions), and lets root through to us.
@@ -60,12 +60,12 @@ class Squash(NamedTuple):
 
     @property
     def anon(self) -> Caller:
-        """The anonymous caller. Its process number is 0, so that it does not get the real process's groups and capabilities."""
+        """The anonymous caller. Its pid is 0, so that it does not get the real process's groups and capabilities."""
         return Caller(self.anon_uid, self.anon_gid, 0, enforce=True)
 
 
 class SquashedCalls(OperationsWrapper):
-    """The operations of a file system, with callers mapped as `squash` says."""
+    """The operations of a file system, with callers mapped according to `squash`."""
 
     def __init__(self, files: FileSystem, squash: Squash) -> None:
         super().__init__(files)
@@ -73,7 +73,7 @@ class SquashedCalls(OperationsWrapper):
         self._cache = files.cache
         self._maps = squash.maps
         self._anon = squash.anon
-        self._theirs: set[int] = set()  # handles that a mapped caller opened
+        self._mapped_handles: set[int] = set()  # handles that a mapped caller opened
         for name in WITH_CALLER - vars(SquashedCalls).keys():  # for these, replacing the caller is enough
             setattr(self, name, self._for_mapped(member(files, name)))
 
@@ -81,8 +81,10 @@ class SquashedCalls(OperationsWrapper):
         return self._anon if self._maps(caller) else caller
 
     def _for_mapped(self, method: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any, **more: Any) -> Any:
-            return method(*[self._map(one) if isinstance(one, Caller) else one for one in arguments], **more)
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            return method(
+                *[self._map(argument) if isinstance(argument, Caller) else argument for argument in arguments], **keywords
+            )
 
         return call
 
@@ -96,7 +98,7 @@ class SquashedCalls(OperationsWrapper):
         return self._checked_lookup(parent, name) if self._maps(caller) else self._files.names.lookup(parent, name, caller)
 
     async def _checked_lookup(self, parent: int, name: bytes) -> Attr | None:
-        """Ask the server, which checks anon's permissions: the cache holds answers for other callers."""
+        """Look up a name at the server, which checks anon's permissions. Cached answers may be meant for other callers."""
         tick = self._cache.attrs.tick
         request = pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=cred_of(self._anon)))
         with ignoring(errno.ENOENT):
@@ -126,14 +128,14 @@ class SquashedCalls(OperationsWrapper):
 
     def _opened(self, opened: Opened, caller: Caller) -> Opened:
         if self._maps(caller):
-            self._theirs.add(opened.fh)
+            self._mapped_handles.add(opened.fh)
         return opened
 
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
-        return self._files.io.write(ino, fh, offset, data, kill_priv or fh in self._theirs)
+        return self._files.io.write(ino, fh, offset, data, kill_priv or fh in self._mapped_handles)
 
     def release(self, ino: int, fh: int) -> None:
-        self._theirs.discard(fh)
+        self._mapped_handles.discard(fh)
         self._files.locks.release(ino, fh)
 
     # attributes
@@ -150,9 +152,9 @@ class SquashedCalls(OperationsWrapper):
             return await self._files.attributes.setattr(ino, changes, fh, caller)
         if not changes.valid & FATTR_SIZE:
             return await self._files.attributes.setattr(ino, changes, fh, self._anon)
-        if fh is None:  # before the client drops data beyond the new end
+        if fh is None:  # check now, before the client drops data beyond the new end
             await self._require(ino, os.W_OK)
-        allowed = self._anon._replace(enforce=False)
+        unchecked = self._anon._replace(enforce=False)
         return await self._files.attributes.setattr(
-            ino, changes._replace(valid=changes.valid | FATTR_KILL_SUIDGID), fh, allowed
+            ino, changes._replace(valid=changes.valid | FATTR_KILL_SUIDGID), fh, unchecked
         )

@@ -54,7 +54,10 @@ class Address:
             return False
 
     def told_by(self, node: Address) -> Address:
-        """A single server that listens on all addresses of its machine does not know which one its clients use."""
+        """Return this address, which `node` has reported, with a wildcard host replaced by the host of `node`.
+
+        A single server that listens on all addresses of its machine does not know which one its clients use.
+        """
         return Address(node.host, self.port) if self.host in ("0.0.0.0", "::") else self
 
     def __str__(self) -> str:
@@ -71,19 +74,19 @@ class VolumeUrl:
     def parse(cls, text: str) -> VolumeUrl:
         """Parse a URL. Raises ClientError with a message for the user."""
         if not text.startswith(SCHEME):
-            raise _wrong(text, f"it does not begin with {SCHEME}")
+            raise _invalid_url(text, f"it does not begin with {SCHEME}")
         authority, _, path = text[len(SCHEME) :].partition("/")
         if "@" in authority:
-            raise _wrong(_redacted(text), "a URL must not contain credentials; they are read from the environment")
+            raise _invalid_url(_redacted(text), "a URL must not contain credentials; they are read from the environment")
         volume, _, subdir = path.partition("/")
         volume, at, snapshot = volume.partition("@")
         if at and not snapshot:
-            raise _wrong(text, "no snapshot's name follows the '@'")
+            raise _invalid_url(text, "no snapshot's name follows the '@'")
         subdir = f".snapshots/{snapshot}/{subdir}" if at else subdir
         if not volume:
-            raise _wrong(text, "it names no volume")
+            raise _invalid_url(text, "it names no volume")
         if not _VOLUME.fullmatch(volume):
-            raise _wrong(text, f"{volume!r} cannot be a volume's name (1 to 63 letters, digits, '.', '_' and '-')")
+            raise _invalid_url(text, f"{volume!r} cannot be a volume's name (1 to 63 letters, digits, '.', '_' and '-')")
         return cls(_addresses(text, authority), volume, _subdir(text, subdir))
 
     @property
@@ -97,22 +100,22 @@ class VolumeUrl:
 
 
 class BelowJunction(ClientError):
-    """A path leads to or through a junction. `told`: the server's description of it, as in End.junction."""
+    """A path ends at or crosses a junction. `description` comes from the server, in the format of End.junction."""
 
-    def __init__(self, message: str, told: str) -> None:
+    def __init__(self, message: str, description: str) -> None:
         super().__init__(message, errno=errno.EXDEV)
-        found = _JUNCTION.fullmatch(told)
-        self.volume, self.target, self.path = (found[1], found[2], bytes.fromhex(found[3])) if found else ("", "", b"")
+        match = _JUNCTION.fullmatch(description)
+        self.volume, self.target, self.path = (match[1], match[2], bytes.fromhex(match[3])) if match else ("", "", b"")
 
     def follow(self, url: VolumeUrl) -> VolumeUrl | None:
-        """The same place as a URL of the attached volume. None if the URL does not lead through this junction."""
+        """Translate `url` into a URL of the attached volume. Return None if its path does not reach this junction."""
         rest = url.subdir[len(self.path) :]
         if url.volume != self.volume or not url.subdir.startswith(self.path) or rest[:1] not in b"/@":
             return None
         return replace(url, volume=self.target, subdir=b".snapshots/" + rest[1:] if rest[:1] == b"@" else rest[1:])
 
     def respelled(self, word: str) -> str:
-        """Apply `follow` to a word of a command line. A word that is no such URL stays as it is."""
+        """Apply `follow` to a command-line argument. Return it unchanged unless it is a URL that reaches this junction."""
         try:
             return str(self.follow(VolumeUrl.parse(word)) or word)
         except ClientError:
@@ -120,24 +123,24 @@ class BelowJunction(ClientError):
 
 
 async def following(url: VolumeUrl, attempt: Callable[[VolumeUrl], Awaitable[T]]) -> T:
-    """Call `attempt` with the URL, and again after each junction on its way. The path gets shorter each time."""
+    """Call `attempt` with the URL, and retry behind each junction. The loop ends because the path gets shorter each time."""
     while True:
         try:
             return await attempt(url)
         except BelowJunction as junction:
-            if (further := junction.follow(url)) is None:
+            if (next_url := junction.follow(url)) is None:
                 raise
-            url = further
+            url = next_url
 
 
 def parse_address(text: str) -> Address:
     """Parse `host`, `host:port`, `[v6]` or `[v6]:port`. Raises ClientError."""
-    found = _HOST.match(text)
-    if found is None:
+    match = _HOST.match(text)
+    if match is None:
         raise ClientError(
             f"{text!r} is not an address. Write host:port, for example 127.0.0.1:{DEFAULT_PORT}.", exit_code=ExitCode.USAGE
         )
-    host, rest = found["v6"] or found["name"], text[found.end() :]
+    host, rest = match["v6"] or match["name"], text[match.end() :]
     if not rest:
         return Address(host)
     digits = rest[1:]
@@ -148,24 +151,24 @@ def parse_address(text: str) -> Address:
 
 def _addresses(url: str, authority: str) -> tuple[Address, ...]:
     if not authority:
-        raise _wrong(url, "it names no server")
+        raise _invalid_url(url, "it names no server")
     try:
-        found = tuple(parse_address(part) for part in authority.split(","))
+        addresses = tuple(parse_address(part) for part in authority.split(","))
     except ClientError as error:
-        raise _wrong(url, str(error)) from None
-    return tuple(dict.fromkeys(found))
+        raise _invalid_url(url, str(error)) from None
+    return tuple(dict.fromkeys(addresses))
 
 
 def _subdir(url: str, text: str) -> bytes:
     if _BAD_ESCAPE.search(text):
-        raise _wrong(url, "a '%' in it is not followed by two hexadecimal digits (a plain '%' is written %25)")
+        raise _invalid_url(url, "a '%' in it is not followed by two hexadecimal digits (a plain '%' is written %25)")
     parts = [unquote_to_bytes(part) for part in text.split("/") if part]
     for part in parts:
         if part in {b".", b".."} or b"/" in part or b"\0" in part or len(part) > NAME_MAX:
-            raise _wrong(url, f"{part[:NAME_MAX]!r} cannot be the name of a directory")
+            raise _invalid_url(url, f"{part[:NAME_MAX]!r} cannot be the name of a directory")
     subdir = b"/".join(parts)
     if len(subdir) > SUBDIR_MAX:
-        raise _wrong(url, f"its subdirectory is longer than {SUBDIR_MAX} bytes")
+        raise _invalid_url(url, f"its subdirectory is longer than {SUBDIR_MAX} bytes")
     return subdir
 
 
@@ -174,5 +177,5 @@ def _redacted(url: str) -> str:
     return f"{SCHEME}***@{authority.rpartition('@')[2]}{slash}{path}"
 
 
-def _wrong(url: str, why: str) -> ClientError:
-    return ClientError(f"{url!r} is not the URL of a volume: {why}. Write it like {_EXAMPLE}.", exit_code=ExitCode.USAGE)
+def _invalid_url(url: str, reason: str) -> ClientError:
+    return ClientError(f"{url!r} is not the URL of a volume: {reason}. Write it like {_EXAMPLE}.", exit_code=ExitCode.USAGE)

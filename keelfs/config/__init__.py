@@ -1,1 +1,1 @@
-"""What a process learns from its machine: settings, certificates, and the mounts that run there."""
+"""A process's local configuration: settings, certificates, and the mounts on its machine."""

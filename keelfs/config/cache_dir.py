@@ -14,18 +14,21 @@ from keelfs.base.user_namespace import own_user
 from keelfs.config.runtime_dir import private_dir
 
 ROOT_CACHE_DIR: Final = Path("/var/cache/keelfs")
-#: Not tmpfs, whose pages count against a job's memory.
+#: tmpfs is excluded, because its pages count against a job's memory.
 _LOCAL_DISKS: Final = frozenset(("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay"))
 
 
 def default_cache_dir(shared: Sequence[str] = ("/var/tmp", "/tmp")) -> Path | None:
-    """Root's directory, or else a private one in the first of `shared` and $TMPDIR that is on a local disk, if any."""
+    """Return the default cache directory, or None if there is no local disk for it.
+
+    Root uses ROOT_CACHE_DIR. Other users get a private directory in the first of `shared` and $TMPDIR that is on a local disk.
+    """
     if not (user := own_user()[0]):
         return ROOT_CACHE_DIR
     for name in filter(None, (*shared, os.environ.get("TMPDIR"))):
         with contextlib.suppress(ClientError, OSError):  # it is read-only, or another user has taken the name
-            above = Path(os.path.realpath(name))
-            mount = mount_holding(above)
+            parent = Path(os.path.realpath(name))
+            mount = mount_holding(parent)
             if mount is not None and mount.fstype in _LOCAL_DISKS:
-                return private_dir(above / f"keelfs-cache-{user}")
+                return private_dir(parent / f"keelfs-cache-{user}")
     return None

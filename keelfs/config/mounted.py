@@ -1,8 +1,7 @@
-"""What is remembered about a mount while it lives: its process, so that `umount` can wait for the last upload, and
-the names of its credential files, for commands that get a path on the mount.
+"""The record of a running mount: a small JSON file in the runtime directory, beside the mount's log and socket.
 
-One small JSON file per mountpoint in the runtime directory, beside the log and the socket of the mount. It is a hint, checked
-against the kernel's mount table and the process list before it is believed.
+It names the mount's process, so that `umount` can wait for the last upload, and its credential files, for commands that get a
+path on the mount. The record is only a hint, and is verified against the kernel's mount table and the process list.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def _digest(mountpoint: Path) -> str:
-    """A short name. Two jobs of one user may mount on the same path, each in its own namespace."""
+    """Return a short hash of the mountpoint and any rootless namespace. Jobs in different namespaces may mount on one path."""
     namespace = b"" if outer_user() is None else os.readlink(b"/proc/self/ns/user")
     return hashlib.blake2b(namespace + os.fsencode(mountpoint), digest_size=8).hexdigest()
 
@@ -42,13 +41,12 @@ def log_path(mountpoint: Path) -> Path:
 
 
 def socket_path(mountpoint: Path) -> Path:
-    """The socket on which the mount reports unsaved data. The name is short, because a socket's path may have only 107
-    bytes."""
+    """Return the socket on which the mount reports unsaved data. Its name is short: socket paths are limited to 107 bytes."""
     return runtime_dir() / f"{_digest(mountpoint)}.sock"
 
 
 def node_note(mountpoint: Path, url: VolumeUrl) -> NodeNote:
-    """The mount's note of its cluster's nodes. Unlike the other files, it must outlive a reboot."""
+    """Return the file in which a mount saves its cluster's addresses. Unlike the other files, it must survive a reboot."""
     from keelfs.client.session.node_note import NodeNote  # slow to import
 
     state = Path(os.environ.get("XDG_STATE_HOME") or user_home() / ".local/state")
@@ -61,14 +59,16 @@ def state_path(mountpoint: Path) -> Path:
 
 
 def statistics_socket_path(mountpoint: Path, directory: Path | None = None) -> Path:
-    """The socket on which the mount shows its statistics. `directory`: another runtime directory than ours."""
+    """Return the socket on which the mount serves its statistics. `directory` overrides the runtime directory."""
     return (directory or runtime_dir()) / f"{_digest(mountpoint)}.stat"
 
 
-def _started(pid: int) -> int:
-    """A process's start in clock ticks since boot, since PIDs are reused. Raises ProcessLookupError if it is ending or gone."""
+def _start_ticks(pid: int) -> int:
+    """Return a process's start time in clock ticks since boot, which detects PID reuse. Raises OSError if it is exiting or
+    gone.
+    """
     process = Path("/proc", str(pid))
-    if not (process / "cmdline").read_bytes():  # it has given up its memory
+    if not (process / "cmdline").read_bytes():  # an exiting process has released its memory
         raise ProcessLookupError(pid)
     return int((process / "stat").read_text().rpartition(")")[2].split()[19])  # proc_pid_stat(5): starttime
 
@@ -93,9 +93,9 @@ class MountRecord:
         files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
         files["token_file"] = access.token.path if access.token is not None else None
         credentials = {name: str(path) for name, path in files.items() if path is not None}
-        with contextlib.suppress(OSError):  # a hint only
+        with contextlib.suppress(OSError):  # the record is only a hint
             pid = os.getpid()
-            record = {"pid": pid, "started": _started(pid), "url": url, "mountpoint": str(self._mountpoint)}
+            record = {"pid": pid, "started": _start_ticks(pid), "url": url, "mountpoint": str(self._mountpoint)}
             record["pid_namespace"] = os.readlink("/proc/self/ns/pid")
             if cache is not None:
                 record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
@@ -110,16 +110,16 @@ class MountRecord:
         return bool(self._read().get("writes"))
 
     def cache_dirs(self) -> dict[Path, float]:
-        """The directories of the mount's block cache, which need not exist, each with the share of its disk that stays free."""
-        found = self._read()
-        return {Path(name): found["cache_free"] for name in found.get("cache_dirs", ())}
+        """Map the mount's cache directories, which need not exist, to the fraction of their disk that must stay free."""
+        record = self._read()
+        return {Path(name): record["cache_free"] for name in record.get("cache_dirs", ())}
 
     def state_dir(self) -> Path | None:
         """The state directory of a mount that has a holder."""
         return Path(name) if (name := self._read().get("state_dir")) else None
 
     def servers(self, url: VolumeUrl) -> tuple[str, ...]:
-        """The addresses at which the mount of this URL has last seen its cluster. Empty if they are unknown."""
+        """Return the cluster's addresses as the mount of this URL last saw them, or () if they are unknown."""
         if not (path := self._read().get("note")):
             return ()
         from keelfs.client.session.node_note import NodeNote  # slow to import
@@ -127,24 +127,28 @@ class MountRecord:
         return NodeNote(Path(path), url).read().for_commands
 
     def credentials(self) -> dict[str, str]:
-        """The files with which the running mount connects, by the names of their settings."""
+        """Return the running mount's credential files, by setting name."""
         return dict(self._read().get("credentials", {})) if self.pid() is not None else {}
 
     def pid(self) -> int | None:
         """The process that serves the mountpoint, if the record is valid."""
         try:
-            found = self._read()
-            pid = int(found["pid"])
-            return pid if _started(pid) == found["started"] else None
+            record = self._read()
+            pid = int(record["pid"])
+            return pid if _start_ticks(pid) == record["started"] else None
         except (OSError, ValueError, KeyError, TypeError):
             return None
 
     def is_abandoned(self) -> bool:
-        """Whether the process that served the mountpoint is dead or dying. Only its own PID namespace can tell."""
+        """Return whether the mount's process is dead or exiting. Always False from another PID namespace, which
+        cannot check.
+        """
         return self._read().get("pid_namespace") == os.readlink("/proc/self/ns/pid") and self.pid() is None
 
     def is_left_by(self, pid: int) -> bool:
-        """Whether this process has ended without removing its record: it was killed, or could not store everything."""
+        """Return whether process `pid` exited without removing its record, because it was killed or failed to store
+        its data.
+        """
         return self._read().get("pid") == pid and self.pid() is None
 
     def remove(self) -> None:

@@ -1,5 +1,4 @@
-"""Certificates for servers on loopback addresses that were started without any. Without TLS, every local user could act as
-root.
+"""Automatic certificates for servers on loopback addresses. Without TLS, every local user could act as root.
 
 Each user has one certificate authority, `~/.config/keelfs/certs`, for all of these servers. For each server address a note
 names the client certificate, so that the user's commands connect without configuration:
@@ -36,7 +35,7 @@ SINGLE_NODE: Final = "server"
 CLIENT: Final = "admin"
 _HOSTS: Final = ("127.0.0.1", "localhost", "::1")
 _NOTE_BYTES_MAX: Final = 16 << 10
-#: Each port that a server ever had leaves a note. Reading thousands would delay every start, and a stale one does no harm.
+#: Every port ever used leaves a note. Checking thousands would slow each start, and stale notes are harmless.
 _NOTES_CHECKED_MAX: Final = 64
 
 
@@ -54,19 +53,25 @@ class Note:
 
 
 def authority() -> Path:
-    """The directory of this user's own authority."""
+    """Return the directory of this user's certificate authority."""
     return _home() / "certs"
 
 
 def of_node(name: str, cluster: Iterable[str] = ()) -> TlsFiles:
-    """The certificate files for a node called `name` on this machine. Missing files are created, and those that are due are
-    renewed. `cluster`: the addresses of the servers that the node joins or mirrors, if any. Raises ClientError."""
+    """Return the certificate files of the local node `name`, creating or renewing them as needed.
+
+    `cluster` has the addresses of any servers that the node joins or mirrors. Raises ClientError.
+    """
     from keelfs.tls.certificates import CertificateError, extend_if_due, make_missing
     from keelfs.tls.contexts import TlsFiles
 
     # A cluster of `keelfs up` has an authority of its own, and trusts no other.
-    known = remembered(cluster)
-    directory = known.ca.parent if known is not None and os.path.exists(known.ca.with_name("ca.key")) else authority()
+    cluster_files = remembered(cluster)
+    directory = (
+        cluster_files.ca.parent
+        if cluster_files is not None and os.path.exists(cluster_files.ca.with_name("ca.key"))
+        else authority()
+    )
     try:
         with _locked():
             make_missing(directory, CLIENT, [name], _HOSTS)
@@ -85,7 +90,7 @@ def own_note() -> Note:
 
 
 def note_for(ca: str) -> Note | None:
-    """The client credentials for servers of the authority with this certificate file; None if this user has none."""
+    """Return this user's client credentials for the CA certificate at the path `ca`, or None."""
     if Path(ca).parent == authority():
         return own_note()
     with contextlib.suppress(OSError):
@@ -96,7 +101,7 @@ def note_for(ca: str) -> Note | None:
 
 
 def remember(addresses: Iterable[str], note: Note) -> None:
-    """Keep `note` for the servers at `addresses`. Raises ClientError."""
+    """Save `note` for the servers at `addresses`. Raises ClientError."""
     directory = _home() / "servers"
     try:
         with _locked():
@@ -114,8 +119,10 @@ def remember(addresses: Iterable[str], note: Note) -> None:
 
 
 def forget(addresses: Iterable[str], *, but: str = "") -> None:
-    """Remove the notes for `addresses`, except those that name the authority `but`. A note that cannot be read misleads no
-    command, and stays: the user may have no access to the home directory."""
+    """Remove the notes for `addresses`, except those whose CA file is `but`.
+
+    Unreadable notes are left alone: they cannot mislead a command, and the user may lack access to the home directory.
+    """
     for address in addresses:
         path = _home() / "servers" / address
         note = _read(path)
@@ -124,7 +131,7 @@ def forget(addresses: Iterable[str], *, but: str = "") -> None:
 
 
 def remembered(addresses: Iterable[str]) -> ClientTlsFiles | None:
-    """The credentials for the first of these servers that has a note; None without a note."""
+    """Return the credentials for the first of these servers that has a note, or None."""
     # The server's certificate is valid for both names.
     names = (name for address in addresses for name in (address, re.sub("^localhost:", "127.0.0.1:", address)))
     notes = (_read(_home() / "servers" / name) for name in names)
@@ -142,7 +149,7 @@ def _locked() -> contextlib.AbstractContextManager[int]:
 
 
 def _read(path: Path) -> Note | None:
-    """The note; None when it is missing or damaged, or its files are gone."""
+    """Read a note. Return None if it is missing or damaged, or if its CA file no longer exists."""
     try:
         with path.open("rb") as file:
             note = Note(**json.loads(file.read(_NOTE_BYTES_MAX)))

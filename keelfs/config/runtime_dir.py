@@ -20,26 +20,31 @@ from keelfs.base.user_namespace import own_user
 
 
 def runtime_dir(shared: Path = Path("/tmp")) -> Path:
-    """The directory, created if it is missing. Raises ClientError if other users could have access to it. `shared`: the
-    directory for temporary files of all users."""
+    """Return the runtime directory, creating it if needed, with a fallback in the temporary directory `shared`.
+
+    Raises ClientError if other users could have access to it.
+    """
     user = own_user()[0]
-    above, mode = (Path("/run"), 0o755) if user == 0 else (Path(os.environ.get("XDG_RUNTIME_DIR") or os.devnull), 0o700)
+    if user == 0:
+        parent, mode = Path("/run"), 0o755
+    else:
+        parent, mode = Path(os.environ.get("XDG_RUNTIME_DIR") or os.devnull), 0o700
     with contextlib.suppress(OSError):  # after su(1) the variable still names the other user's directory
-        if above.is_dir() and above.stat().st_uid == os.geteuid():
-            (above / "keelfs").mkdir(mode=mode, exist_ok=True)
-            return above / "keelfs"
+        if parent.is_dir() and parent.stat().st_uid == os.geteuid():
+            (parent / "keelfs").mkdir(mode=mode, exist_ok=True)
+            return parent / "keelfs"
     return private_dir(shared / f"keelfs-{user}")
 
 
 def runtime_dirs_of(user: int) -> list[Path]:
-    """Where the directory of a user may be. It depends on the environment in which a mount was started."""
-    usual = [Path("/run/keelfs" if user == 0 else f"/run/user/{user}/keelfs"), Path(f"/tmp/keelfs-{user}")]
-    found = []
-    for path in [runtime_dir(), *usual] if user == os.geteuid() else usual:
+    """Return a user's existing runtime directories. Which one a mount uses depends on its environment."""
+    candidates = [Path("/run/keelfs" if user == 0 else f"/run/user/{user}/keelfs"), Path(f"/tmp/keelfs-{user}")]
+    directories = []
+    for path in [runtime_dir(), *candidates] if user == os.geteuid() else candidates:
         with contextlib.suppress(OSError):
             if path.lstat().st_uid == user:
-                found.append(path)
-    return found
+                directories.append(path)
+    return directories
 
 
 def private_dir(path: Path) -> Path:
@@ -50,8 +55,8 @@ def private_dir(path: Path) -> Path:
         pass
     except OSError as error:
         raise ClientError(f"cannot create {path}: {error.strerror}") from error
-    found = path.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+    status = path.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
         raise ClientError(
             f"{path} is not a directory that only you can access; remove it, or set XDG_RUNTIME_DIR to one that is"
         )

@@ -32,15 +32,15 @@ if TYPE_CHECKING:
     from keelfs.client.blocks.settings import StoreLimits
     from keelfs.client.volume_url import Address
 
-#: The settings that the command's options give, by name. "token" is the token itself, from --token-fd.
+#: The settings from command-line options, by name. "token" holds the token itself, from --token-fd.
 _overrides: Final[dict[str, Any]] = {}
 
 
 def config_file() -> Path | None:
-    """The configuration file that counts, if there is one."""
-    named = os.environ.get("KEELFS_CONFIG")
-    if named:
-        return Path(named)
+    """Return the configuration file in effect, or None."""
+    explicit_path = os.environ.get("KEELFS_CONFIG")
+    if explicit_path:
+        return Path(explicit_path)
     for candidate in (user_home() / ".config/keelfs/keelfs.toml", Path("/etc/keelfs/keelfs.toml")):
         if os.path.isfile(candidate):  # also False if the home is another user's
             return candidate
@@ -52,7 +52,7 @@ class Settings:
     """The site's settings. Values other than switches are text as on the command line; the command that uses one parses it."""
 
     listen: str = "127.0.0.1:7420"
-    admin: str = ""  # empty: the port after the one of `listen` or of the URL
+    admin: str = ""  # if empty, the port of `listen` or of the URL, plus one
     session_ttl: str = "60s"
     delete_delay: str = "30s"
     max_sessions: str = "16384"
@@ -61,7 +61,7 @@ class Settings:
     cache_free: str = "17%"  # the kubelet evicts pods below 15%
     buffer_size: str = "300MiB"
     store_timeout: str = "10m"
-    upload_limit: str = "0"  # bytes a second
+    upload_limit: str = "0"  # bytes per second
     download_limit: str = "0"
     passthrough: str = "0"
     attr_cache: str = "1s"
@@ -72,27 +72,30 @@ class Settings:
     driver: str = "kernel"
     takeover: bool = False  # mounts have a holder
     default_durability: str = "async"  # of new volumes
-    tls_ca: str = ""  # PEM files: the cluster's authority, and what this client shows; without any, plain text
+    tls_ca: str = ""  # PEM files of the cluster's CA and this client's certificate and key; without them, TLS is off
     tls_cert: str = ""
     tls_key: str = ""
-    insecure: bool = False  # plain text to other machines
+    insecure: bool = False  # allow unencrypted connections to other machines
     token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
     key_file: str | None = None  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
-    key_command: str | None = None  # prints that key. For both, None is no key, and an empty text is an error
-    recovery_dir: str = ""  # of the recovery keys of backups; empty: ~/.config/keelfs/recovery
+    key_command: str | None = None  # prints that key; for both settings, None means no key, and "" is an error
+    recovery_dir: str = ""  # holds the recovery keys of backups; by default ~/.config/keelfs/recovery
     statistics: bool = True  # servers and mounts count their operations, and mounts report them
     log_level: str = "info"
     log_format: str = "console"
 
     def cache(self, limit_bytes: int) -> CacheSettings:
-        """The cache's settings. Each caller parses `cache_size` into `limit_bytes` with its own error. Raises ClientError."""
+        """Build the cache's settings. Raises ClientError.
+
+        The caller parses `cache_size` into `limit_bytes`, so that it can choose the type of a parse error.
+        """
         if self.cache_dir:
             directories = parse_directories(self.cache_dir)
-        elif (usual := default_cache_dir()) is not None:
-            directories = (usual,)
+        elif (default := default_cache_dir()) is not None:
+            directories = (default,)
         else:
             if limit_bytes:
-                from keelfs.base.log import get_logger  # here: it is slow to import
+                from keelfs.base.log import get_logger  # imported late, because it is slow
 
                 get_logger(__name__).warning("no local disk was found, so the block cache is off; name one with --cache-dir")
             directories, limit_bytes = (ROOT_CACHE_DIR,), 0
@@ -101,37 +104,43 @@ class Settings:
 
     def store_limits(self) -> StoreLimits:
         """Parse the store's timeout and rate limits. Raises ClientError."""
-        from keelfs.client.blocks.settings import StoreLimits  # here: most commands need none of its imports
+        from keelfs.client.blocks.settings import StoreLimits  # imported late, because few commands need it
 
-        def wrong(name: str) -> Callable[[str], ClientError]:
-            return lambda why: ClientError(f"{name}: {why}", exit_code=ExitCode.USAGE)
+        def error_for(name: str) -> Callable[[str], ClientError]:
+            return lambda reason: ClientError(f"{name}: {reason}", exit_code=ExitCode.USAGE)
 
-        if not (timeout_s := parse_duration(self.store_timeout, wrong("store_timeout"))):
-            raise wrong("store_timeout")("it must be above 0; write for example 30s or 10m")
+        if not (timeout_s := parse_duration(self.store_timeout, error_for("store_timeout"))):
+            raise error_for("store_timeout")("it must be above 0; write for example 30s or 10m")
 
         def rate(name: str, text: str) -> int:
-            return parse_large_size(text, wrong(name))
+            return parse_large_size(text, error_for(name))
 
         return StoreLimits(timeout_s, rate("upload_limit", self.upload_limit), rate("download_limit", self.download_limit))
 
     def tls_files(self, servers: Iterable[Address | str]) -> ClientTlsFiles | None:
-        """What to show to the servers at these addresses, host:port each: what an option or the environment names, else what a
-        server on this machine has left for its user, else what the file names. Raises ClientError when the parts do not fit."""
-        given = ClientTlsFiles.given(self.tls_ca, self.tls_cert, self.tls_key)
+        """Return the TLS files for the servers at these host:port addresses. Raises ClientError if the settings are
+        inconsistent.
+
+        Options and environment variables take precedence, then the note of a local server, and then the configuration file.
+        """
+        configured = ClientTlsFiles.given(self.tls_ca, self.tls_cert, self.tls_key)
         if any(name in _overrides or os.environ.get(_variable(name)) for name in ("tls_ca", "tls_cert", "tls_key")):
-            return given
-        return own_certificates.remembered(map(str, servers)) or given
+            return configured
+        return own_certificates.remembered(map(str, servers)) or configured
 
     def access(self, servers: Iterable[Address | str]) -> ConnectionSecurity:
-        """How this client may talk to these servers. Raises ClientError when the files cannot be used."""
+        """Return the TLS context and token for connections to these servers. Raises ClientError if their files are unusable."""
         files, token = self.tls_files(servers), self.token()
         if files is not None and token is not None:
             files = ClientTlsFiles(files.ca)
         return ConnectionSecurity(files.context() if files is not None else None, self.insecure, token)
 
     def token(self) -> TokenSource | None:
-        """The token for the client port, if there is one. Raises ClientError, also for an empty variable: a failed
-        `KEELFS_TOKEN=$(...)` must not fall back to a certificate with more rights."""
+        """Return the token for the client port, or None. Raises ClientError.
+
+        An empty variable is an error, because a failed `KEELFS_TOKEN=$(...)` must not fall back to a certificate with more
+        rights.
+        """
         if "token" in _overrides:
             return TokenSource(_overrides["token"])
         if TOKEN_VARIABLE in os.environ and "token_file" not in _overrides:
@@ -139,19 +148,21 @@ class Settings:
         return TokenSource.of_file(Path(self.token_file)) if self.token_file else None
 
     def has_token(self) -> bool:
-        """Whether one is given. Reads no file."""
+        """Return whether a token is configured, without reading any file."""
         return bool(self.token_file) or "token" in _overrides or TOKEN_VARIABLE in os.environ
 
     def key_source(self) -> KeySource | None:
-        """Where the key of an encrypted volume comes from, if one is given. Such a process leaves no core file. Raises
-        ClientError for an empty setting: an unset shell variable must not create a plain volume."""
+        """Return the source of an encrypted volume's key, or None. If there is one, disable core dumps.
+
+        Raises ClientError for an empty setting, because an unset shell variable must not create an unencrypted volume.
+        """
         if KEY_VARIABLE in os.environ and "key_file" not in _overrides:
             source = KeySource(text=os.fsencode(os.environ[KEY_VARIABLE]), is_variable=True)
         elif self.key_file or self.key_command:
             source = KeySource(os.path.abspath(self.key_file) if self.key_file else "", self.key_command or "")
         elif empty := [name for name in ("key_command", "key_file") if getattr(self, name) is not None]:
-            why = f"{_variable(empty[0])}, or {empty[0]} in the configuration file, is empty; give it a value, or remove it"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
+            reason = f"{_variable(empty[0])}, or {empty[0]} in the configuration file, is empty; give it a value, or remove it"
+            raise ClientError(reason, exit_code=ExitCode.USAGE)
         else:
             return None
         forbid_core_dumps()
@@ -165,20 +176,22 @@ _SWITCH: Final = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True) | dic
 
 
 def read_settings() -> Settings:
-    """The site's defaults as they are now. Raises ClientError when the file or a variable is wrong."""
-    given: dict[str, tuple[object, object]] = {}  # by name: the value, and where it stands
+    """Read the current settings. Raises ClientError if the file or a variable is invalid."""
+    raw_settings: dict[str, tuple[object, object]] = {}  # (value, origin) by name
     names = {_variable(name): name for name in DEFAULTS}
     if (path := config_file()) is not None:
-        given |= {name.lower(): (value, path) for name, value in _read_file(path).items()}
-    given |= {names[variable.upper()]: (os.environ[variable], variable) for variable in os.environ if variable.upper() in names}
-    given |= {name: (value, "options") for name, value in _overrides.items() if name != "token"}
-    values = {name: _checked(name, *found) for name, found in given.items()}
-    # A mount leaves its working directory.
+        raw_settings |= {name.lower(): (value, path) for name, value in _read_file(path).items()}
+    raw_settings |= {
+        names[variable.upper()]: (os.environ[variable], variable) for variable in os.environ if variable.upper() in names
+    }
+    raw_settings |= {name: (value, "options") for name, value in _overrides.items() if name != "token"}
+    values = {name: _checked(name, *value_and_origin) for name, value_and_origin in raw_settings.items()}
+    # Make the paths absolute, because a mount changes its working directory.
     files = {name: os.path.abspath(values[name]) for name in ("tls_ca", "tls_cert", "tls_key") if values.get(name)}
     return Settings(**values | files)
 
 
-#: The same, read once.
+#: A cached `read_settings`.
 settings: Final = lru_cache(maxsize=1)(read_settings)
 
 
@@ -188,29 +201,29 @@ def _variable(name: str) -> str:
 
 def _read_file(path: Path) -> dict[str, Any]:
     if not path.is_file():
-        why = "is not a file" if path.exists() else "does not exist"
-        raise ClientError(f"KEELFS_CONFIG names {path}, which {why}", exit_code=ExitCode.USAGE)
+        reason = "is not a file" if path.exists() else "does not exist"
+        raise ClientError(f"KEELFS_CONFIG names {path}, which {reason}", exit_code=ExitCode.USAGE)
     try:
         return tomllib.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:  # TOMLDecodeError, UnicodeDecodeError
-        why = f"{path} is not valid TOML: {error}; write UTF-8, with values in quotes"
-        raise ClientError(why, exit_code=ExitCode.USAGE) from error
+        reason = f"{path} is not valid TOML: {error}; write UTF-8, with values in quotes"
+        raise ClientError(reason, exit_code=ExitCode.USAGE) from error
 
 
-def _checked(name: str, value: object, place: object) -> Any:
+def _checked(name: str, value: object, origin: object) -> Any:
     if isinstance(value, dict):
-        why = "the file has no sections; remove this heading"
+        reason = "the file has no sections; remove this heading"
     elif name not in DEFAULTS:
-        why = "there is no such setting; correct its name, or remove it"
+        reason = "there is no such setting; correct its name, or remove it"
     elif isinstance(DEFAULTS[name], bool):
         if (switch := _SWITCH.get(str(value).lower())) is not None:
             return switch
-        why = "write true or false"
+        reason = "write true or false"
     elif isinstance(value, str):
         return value
     else:
-        why = "write the value in quotes"
-    raise ClientError(f"the configuration is wrong ({place}): {name}: {why}", exit_code=ExitCode.USAGE)
+        reason = "write the value in quotes"
+    raise ClientError(f"the configuration is wrong ({origin}): {name}: {reason}", exit_code=ExitCode.USAGE)
 
 
 def override(values: Mapping[str, Any]) -> None:
@@ -221,14 +234,18 @@ def override(values: Mapping[str, Any]) -> None:
 
 
 def overriding_environment() -> dict[str, str | None]:
-    """The same options as variables for a child that runs another command; None unsets one. They stay off its command line,
-    which other users can read: a key command may contain a password."""
+    """Return the command's overrides as environment variables for a child command. None unsets a variable.
+
+    They are kept off the child's command line, which other users can read, because a key command may contain a password.
+    """
     variables: dict[str, str | None] = {_variable(name): str(value) for name, value in _overrides.items()}
     outranked = {"key_file": KEY_VARIABLE, "token_file": TOKEN_VARIABLE}
     return variables | {variable: None for name, variable in outranked.items() if name in _overrides}
 
 
 def token_environment() -> dict[str, str]:
-    """Variables that hand the token of --token-fd to a child. The descriptor is used up, and other users can read a command
-    line, but not an environment."""
+    """Return the environment that passes the token of --token-fd to a child.
+
+    The descriptor has already been consumed, and a command line would be readable by other users.
+    """
     return {TOKEN_VARIABLE: _overrides["token"]} if "token" in _overrides else {}

@@ -1,6 +1,6 @@
 """The options of fstab(5), mount(8) and mount.fuse3(8) that KeelFS ignores, renames or refuses.
 
-An option may be ignored only if that gives nobody more access, and no program other results, than its user expects.
+An option may be ignored only if that neither grants more access nor gives programs other results than the user expects.
 """
 
 from __future__ import annotations
@@ -38,8 +38,10 @@ _ADVICE: Final = {
 
 
 def effective_options(text: str, *, sloppy: bool = False) -> list[str]:
-    """Split mount options at the commas outside quotes, drop those that KeelFS ignores, and give the others its names.
-    Unless `sloppy`, raises ClientError for a standard option that KeelFS cannot obey."""
+    """Split mount options at unquoted commas, drop the ignored ones, and translate standard names to those of KeelFS.
+
+    Raises ClientError for an unsupported standard option, unless `sloppy` is set.
+    """
     options = []
     for option in re.findall(r'(?:"[^"]*"|[^,])+', text):
         name, is_set, value = option.partition("=")

@@ -1,11 +1,11 @@
-"""Resolves the target of a command: a volume given by URL, or the volume behind a path on a KeelFS mount.
+"""Resolves the target of a command: a volume's URL, or a path on a KeelFS mount.
 
-The kernel shows a mount's source in /proc/self/mountinfo. KeelFS mounts have their URL as source, so a path leads to its volume
-without any registry.
+A KeelFS mount has its URL as its source in /proc/self/mountinfo, so a path resolves to its volume without a registry.
 
-No symbolic link that is stored in a volume is followed: a tenant could lead an administrator's command to another tenant's
-files. The servers follow none either. So a link that is swapped in after a check here makes the command fail.
-Only a plain user without credentials follows links to directories, like any other program: the mount gives them no more rights.
+Symbolic links stored in a volume are not followed, because a tenant could redirect an administrator's command to another
+tenant's files. The servers do not follow them either, so a link that is swapped in after a check here makes the command fail.
+The exception is a plain user without credentials, who follows links to directories like any other program, because the mount
+gives them no additional rights.
 """
 
 from __future__ import annotations
@@ -34,17 +34,18 @@ _LINKS_MAX = 40
 
 
 def admin_address(server: Address) -> str:
-    """Where the Admin service of a server is unless said otherwise: the next port."""
+    """Return a server's default admin address, which has the next higher port."""
     return str(Address(server.host, server.port + 1))
 
 
 class MountTableEntry(NamedTuple):
     mountpoint: Path
     source: str
-    root: Path = Path("/")  # what is seen there of the mounted directory: a bind mount may show a part of it
-    user: int = 0  # who has mounted it
+    # The directory of the file system that appears at the mountpoint; a bind mount may show a subtree.
+    root: Path = Path("/")
+    user: int = 0  # the uid of the mount's owner
     read_only: bool = False
-    junction: Path = Path("/")  # for an attached volume: where its root is, from the root of the FUSE mount
+    junction: Path = Path("/")  # an attached volume's root, relative to the root of the FUSE mount
     device: str = ""
 
     @property
@@ -58,58 +59,68 @@ class MountTableEntry(NamedTuple):
         return self.in_volume(self.mountpoint)
 
     def attached(self, volume: str, junction: Path) -> MountTableEntry:
-        """An attached volume, as if it were mounted at its junction."""
+        """Return an entry for an attached volume, as if it were mounted at its junction."""
         url = replace(VolumeUrl.parse(self.source), volume=volume, subdir=b"")
         place = self.place / junction.relative_to(self.mountpoint)
         return self._replace(mountpoint=junction, source=str(url), root=Path("/"), junction=place)
 
     def narrowed(self, path: Path) -> MountTableEntry:
-        """The first directory on the way to a located path that has no mount below it, or else the last, as if it were a bind
-        mount. A mount refuses commands at a directory of which other mounts hide a part."""
-        at, others = self.mountpoint, [one.path for one in mounts()]
-        for name in path.relative_to(at).parts:
-            inside = os.path.join(at, "")
-            if not any(one.startswith(inside) for one in others) or os.path.islink(at / name) or not os.path.isdir(at / name):
+        """Return an entry as for a bind mount of the first directory along `path` that has no other mount below it.
+
+        If there is none, use the deepest directory. `path` must come from `located`. This is needed because a mount refuses
+        commands on a directory that other mounts partly hide.
+        """
+        current = self.mountpoint
+        mountpoints = [mount.path for mount in mounts()]
+        for name in path.relative_to(current).parts:
+            prefix = os.path.join(current, "")
+            if (
+                not any(mountpoint.startswith(prefix) for mountpoint in mountpoints)
+                or os.path.islink(current / name)
+                or not os.path.isdir(current / name)
+            ):
                 break
-            at /= name
-        return self._replace(mountpoint=at, root=self.root / at.relative_to(self.mountpoint))
+            current /= name
+        return self._replace(mountpoint=current, root=self.root / current.relative_to(self.mountpoint))
 
     def in_volume(self, path: Path) -> bytes:
-        """An absolute path on this mount as a path below the volume's root."""
-        below = os.fsencode(self.root.relative_to("/") / path.relative_to(self.mountpoint))
-        return b"/".join(part for part in (VolumeUrl.parse(self.source).subdir, b"" if below == b"." else below) if part)
+        """Convert an absolute path on this mount to a path relative to the volume's root."""
+        relative = os.fsencode(self.root.relative_to("/") / path.relative_to(self.mountpoint))
+        return b"/".join(part for part in (VolumeUrl.parse(self.source).subdir, b"" if relative == b"." else relative) if part)
 
 
 def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
-    """Every KeelFS mount that this process sees, later ones last.
+    """Return all KeelFS mounts visible to this process, in mount order.
 
-    A mount that another program has made, as Apptainer does, has the bare type `fuse` and no URL in the kernel's table. It is
-    found only if it holds the absolute path `near`, because it must be asked for its URL, and any FUSE mount may hang."""
-    found = []
-    for one in mounts(type_prefix="fuse"):
-        url = one.source if one.fstype == FS_TYPE else None
-        lacks_url = one.fstype == "fuse" or (url is not None and not url.startswith(SCHEME))  # a sidecar's has none either
-        if lacks_url and near is not None and near.is_relative_to(one.path):
+    A mount that another program such as Apptainer has created has the bare type `fuse`, and no URL in the kernel's table. It is
+    included only if it contains the absolute path `near`, because it must be asked for its URL, and any FUSE mount may hang.
+    """
+    entries = []
+    for mount in mounts(type_prefix="fuse"):
+        url = mount.source if mount.fstype == FS_TYPE else None
+        # The latter is a sidecar's mount.
+        lacks_url = mount.fstype == "fuse" or (url is not None and not url.startswith(SCHEME))
+        if lacks_url and near is not None and near.is_relative_to(mount.path):
             with contextlib.suppress(OSError):
-                url = os.fsdecode(os.getxattr(one.path, attributes.URL))
+                url = os.fsdecode(os.getxattr(mount.path, attributes.URL))
         if url is not None:
-            user = next((int(option.partition("=")[2]) for option in one.options if option.startswith("user_id=")), 0)
-            found.append(MountTableEntry(Path(one.path), url, Path(one.root), user, one.read_only, device=one.device))
-    return found
+            user = next((int(option.partition("=")[2]) for option in mount.options if option.startswith("user_id=")), 0)
+            entries.append(MountTableEntry(Path(mount.path), url, Path(mount.root), user, mount.read_only, device=mount.device))
+    return entries
 
 
 def mount_of(path: Path) -> MountTableEntry | None:
-    """The KeelFS mount that holds `path`, which need not exist itself. Its source names the nodes that the mount knows now."""
+    """Return the KeelFS mount that contains `path`, which need not exist. Its `source` has the cluster's current addresses."""
     absolute = Path(os.path.abspath(path))
     table = keelfs_mounts(absolute)
-    holding = [m for m in table if absolute == m.mountpoint or m.mountpoint in absolute.parents]
-    mount = max(reversed(holding), key=lambda m: len(m.mountpoint.parts), default=None)
+    containing = [entry for entry in table if absolute == entry.mountpoint or entry.mountpoint in absolute.parents]
+    mount = max(reversed(containing), key=lambda entry: len(entry.mountpoint.parts), default=None)
     return mount and mount._replace(source=_current_source(mount, table))
 
 
 def _current_source(mount: MountTableEntry, table: list[MountTableEntry]) -> str:
-    """The mount's URL with the addresses from its note. This does not ask the mount, which may hang."""
-    with contextlib.suppress(ClientError):  # the source is no URL, the note is damaged, or this user has no runtime directory
+    """Return the mount's URL with the addresses from its node note. The mount itself is not asked, because it may hang."""
+    with contextlib.suppress(ClientError):  # an invalid URL, a damaged note, or no runtime directory
         url = VolumeUrl.parse(mount.source)
         for entry in table:  # only the original of a bind mount has a record
             if entry.device == mount.device and (servers := MountRecord(entry.mountpoint).servers(url)):
@@ -119,31 +130,34 @@ def _current_source(mount: MountTableEntry, table: list[MountTableEntry]) -> str
 
 
 def is_path(target: str) -> bool:
-    """Whether a target that is not a URL names a file rather than a host. lstat fails on a revoked or dead mount."""
+    """Return whether a target that is not a URL is a path rather than a host."""
     if "/" in target or target in (os.curdir, os.pardir) or os.path.lexists(target):
         return True
-    return any(one.mountpoint.name == target and one.mountpoint == Path(target).absolute() for one in keelfs_mounts())
+    # lstat fails on a revoked or dead mount, so check the mount table too.
+    return any(mount.mountpoint.name == target and mount.mountpoint == Path(target).absolute() for mount in keelfs_mounts())
 
 
 def names_volume(target: str) -> bool:
-    """Whether a target names a volume or a place in one, and not only a server."""
+    """Return whether a target names a volume or a path in one, rather than only a server."""
     return bool(target.removeprefix(SCHEME).partition("/")[2]) if target.startswith(SCHEME) else is_path(target)
 
 
 def settings_for(target: str) -> Settings:
-    """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount.
-    Raises ClientError if a plain user has no credentials, and the mount is another user's."""
+    """Return the settings for a target. If they lack credentials, use those of this user's mount that contains the target.
+
+    Raises ClientError if a plain user has no credentials and the mount belongs to another user.
+    """
     if target.startswith(SCHEME) or not is_path(target) or (mount := mount_of(located(target))) is None:
         return settings()
     if os.geteuid() not in (0, mount.user) and not has_credentials(mount, takes_token=True):
-        why = "the mount does not run this command for its users, and you have no certificate of your own"
-        raise ClientError(f"{why}; ask an administrator, or give --tls-cert and --tls-key", exit_code=ExitCode.DENIED)
+        reason = "the mount does not run this command for its users, and you have no certificate of your own"
+        raise ClientError(f"{reason}; ask an administrator, or give --tls-cert and --tls-key", exit_code=ExitCode.DENIED)
     return _settings_at(mount)
 
 
 def _settings_at(mount: MountTableEntry) -> Settings:
     site = settings()
-    if (own := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and own.cert:
+    if (tls_files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and tls_files.cert:
         return site
     try:
         files = MountRecord(mount.mountpoint).credentials()
@@ -155,8 +169,11 @@ def _settings_at(mount: MountTableEntry) -> Settings:
 
 
 def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
-    """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them.
-    `takes_token`: a token is enough for this command, because it needs only a session, and not the admin port."""
+    """Return whether this process can authenticate to a mount's servers directly.
+
+    It never can in a user namespace, whose IDs mean nothing to them. Set `takes_token` if a token suffices, because the command
+    needs only a session and not the admin port.
+    """
     if not has_host_ids() or _is_forbidden(config_file() or ""):
         return False
     site = _settings_at(mount)
@@ -165,7 +182,8 @@ def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
     if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:
         return files.key is not None and not _is_forbidden(files.key)
     with contextlib.suppress(ClientError):  # a user without a runtime directory has no mounts
-        return MountRecord(mount.mountpoint).pid() is not None  # its own mount needs none, so the servers run without TLS
+        # The user's own mount runs without credentials, so the servers do not use TLS.
+        return MountRecord(mount.mountpoint).pid() is not None
     return False
 
 
@@ -173,14 +191,16 @@ def _is_forbidden(path: str | Path) -> bool:
     """Whether this user may not read a file, such as the machine's key that /etc/keelfs/keelfs.toml names."""
     try:
         os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
-    except OSError as error:  # whoever uses the file reports other errors
+    except OSError as error:  # other errors are reported when the file is used
         return isinstance(error, PermissionError)
     return False
 
 
 def require_mount(path: str | Path, instead: str, target: object = "") -> MountTableEntry:
-    """The KeelFS mount that holds `path`. Raises ClientError, which names `target` (or the path) and says what to give
-    `instead`."""
+    """Return the KeelFS mount that contains `path`.
+
+    If there is none, raise a ClientError that names `target` (by default the path), with `instead` as advice.
+    """
     mount = mount_of(Path(path))
     if mount is None:
         raise ClientError(f"{target or path} is not on a KeelFS mount; {instead}", exit_code=ExitCode.USAGE)
@@ -188,21 +208,28 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 
 
 def located(text: str, *, enters_volumes: bool = True) -> Path:
-    """The absolute path, without the symbolic links that this process may follow. Raises ClientError for `..` after another
-    link: the path then leads elsewhere than it seems. For root, for a mount's owner, and without `enters_volumes`, only that
-    check accesses the mount."""
+    """Return the absolute path, resolving only the symbolic links that this process may follow.
+
+    Raises ClientError if `..` follows an unresolved link, because the path would not mean what it appears to. For root, for the
+    mount's owner, or without `enters_volumes`, that check is the only access to the mount.
+    """
     if not text:  # an unset variable in a script must not mean the current directory
         raise ClientError("the path is empty; name a keel:// URL or a path on a mount", exit_code=ExitCode.USAGE)
-    path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
-    table = {one.mountpoint: one for one in keelfs_mounts(Path(os.path.abspath(text)))}
+    path = Path("/")
+    names = list(reversed(Path(text).absolute().parts))
+    links = 0
+    table = {entry.mountpoint: entry for entry in keelfs_mounts(Path(os.path.abspath(text)))}
     while names:
         if (name := names.pop()) == os.pardir and path not in table and os.path.islink(path):
             raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
         path = path.parent if name == os.pardir else path / name
-        mount = next((table[one] for one in (path, *path.parents) if one in table), None)
+        mount = next((table[ancestor] for ancestor in (path, *path.parents) if ancestor in table), None)
         if links < _LINKS_MAX and path not in table and (enters_volumes or mount is None) and _is_link_to_follow(path, mount):
-            path, names, links = path.parent, [*names, *reversed(path.readlink().parts)], links + 1
-            table |= {one.mountpoint: one for one in keelfs_mounts(Path(os.path.normpath(Path(path, *reversed(names)))))}
+            names += reversed(path.readlink().parts)
+            path = path.parent
+            links += 1
+            destination = Path(os.path.normpath(Path(path, *reversed(names))))
+            table |= {entry.mountpoint: entry for entry in keelfs_mounts(destination)}
     return path
 
 
@@ -212,54 +239,60 @@ def _is_link_to_follow(path: Path, mount: MountTableEntry | None) -> bool:
     if os.geteuid() in (0, mount.user) or not (os.path.islink(path) and os.path.isdir(path)):
         return False
     # In a user namespace, `has_credentials` is always false, but commands such as `quota set` still use a certificate.
-    return has_host_ids() and not any(has_credentials(mount, takes_token=one) for one in (False, True))
+    return has_host_ids() and not any(has_credentials(mount, takes_token=takes_token) for takes_token in (False, True))
 
 
 def located_name(text: str) -> Path:
-    """Like `located`, but the last name stays, even if it is a symbolic link."""
+    """Like `located`, but never resolve a symbolic link in the last component."""
     path = Path(text)
     return located(text) if path.name in ("", os.pardir) else located(str(path.parent)) / path.name
 
 
 def lstat_on(mount: MountTableEntry, path: Path) -> os.stat_result:
-    """Call lstat on a located path. Raises OSError, and ClientError for a symbolic link on the way."""
+    """Call lstat on a path from `located`. Raises OSError, or ClientError if an ancestor is a symbolic link."""
     with _opened_on(mount, path) as fd:
         return os.fstat(fd)
 
 
 @contextlib.contextmanager
 def _opened_on(mount: MountTableEntry, path: Path) -> Iterator[int]:
-    """Open a located path with O_PATH, without following symbolic links."""
-    at, fd = mount.mountpoint, os.open(mount.mountpoint, os.O_PATH)
+    """Open a path from `located` with O_PATH, without following symbolic links."""
+    current = mount.mountpoint
+    fd = os.open(current, os.O_PATH)
     try:
-        for name in path.relative_to(at).parts:
-            refuse_link(at, os.fstat(fd))
-            at, above, fd = at / name, fd, os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=fd)
-            os.close(above)
+        for name in path.relative_to(current).parts:
+            refuse_link(current, os.fstat(fd))
+            current /= name
+            parent_fd = fd
+            fd = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent_fd)
+            os.close(parent_fd)
         yield fd
     finally:
         os.close(fd)
 
 
 def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
-    """The attached volume that a located path is in, as if it were mounted at its junction; otherwise `mount`. The path need
-    not exist. Raises ClientError."""
-    is_bound = mount.root != Path("/")
-    if path == mount.mountpoint and not is_bound:
+    """Return an entry for the attached volume that contains `path`, or `mount` if the path crosses no junction.
+
+    The path must come from `located`, and need not exist. Raises ClientError.
+    """
+    is_bind_mount = mount.root != Path("/")
+    if path == mount.mountpoint and not is_bind_mount:
         return mount
-    at = mount.mountpoint
-    with contextlib.suppress(OSError), contextlib.ExitStack() as opened:  # the caller meets the error, and reports it
-        opened.callback(os.close, fd := os.open(at, os.O_PATH))
-        if not is_bound and not _attribute(fd, junctions.ANY):
+    current = mount.mountpoint
+    # The caller will hit the same OSError, and report it.
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        stack.callback(os.close, fd := os.open(current, os.O_PATH))
+        if not is_bind_mount and not _attribute(fd, junctions.ANY):
             return mount
-        for name in ("", *path.relative_to(at).parts):
+        for name in ("", *path.relative_to(current).parts):
             if name:
-                at, fd = at / name, os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=fd)
-                opened.callback(os.close, fd)
-            if (name or is_bound) and (volume := _attribute(fd, junctions.TARGET).decode()):
-                mount = mount.attached(volume, at)
-            elif not name and is_bound and _attribute(fd, junctions.ROOT):
-                raise ClientError(f"{at} is a bind mount of a directory below a junction; name a keel:// URL instead")
+                current, fd = current / name, os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=fd)
+                stack.callback(os.close, fd)
+            if (name or is_bind_mount) and (volume := _attribute(fd, junctions.TARGET).decode()):
+                mount = mount.attached(volume, current)
+            elif not name and is_bind_mount and _attribute(fd, junctions.ROOT):
+                raise ClientError(f"{current} is a bind mount of a directory below a junction; name a keel:// URL instead")
     return mount
 
 
@@ -270,35 +303,40 @@ def _attribute(fd: int, name: bytes) -> bytes:
     return b""
 
 
-def refuse_link(path: Path, found: os.stat_result) -> None:
-    if stat.S_ISLNK(found.st_mode):
+def refuse_link(path: Path, status: os.stat_result) -> None:
+    if stat.S_ISLNK(status.st_mode):
         raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
 
 
 def link_advice(target: str) -> str:
-    """Explain why a command has found nothing at its target, if that is a symbolic link in a volume; otherwise ''."""
+    """Return an explanation if the target is a symbolic link in a volume, which commands do not follow. Otherwise return ""."""
     return "" if target.startswith(SCHEME) or not os.path.islink(path := located(target)) else f"{path} {IS_LINK}"
 
 
 def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[VolumeUrl, int]:
-    """The URL of the mount, or of the attached volume, that a path is on, and the path's inode.
-    `instead`: see `require_mount`. Raises ClientError."""
+    """Return the URL of the mount or attached volume that contains a path, and the path's inode number.
+
+    Raises ClientError, with `instead` as advice if the path is not on a KeelFS mount.
+    """
     try:
         path = located(text)
         mount = require_mount(path, instead, text)
         with _opened_on(mount, path) as fd:
-            found, ino = os.fstat(fd), int(os.getxattr(f"/proc/self/fd/{fd}", junctions.INODE))
+            status = os.fstat(fd)
+            ino = int(os.getxattr(f"/proc/self/fd/{fd}", junctions.INODE))
         inner = entered(mount, path)
     except OSError as error:
         raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error
     if not may_be_link:
-        refuse_link(path, found)
+        refuse_link(path, status)
     return VolumeUrl.parse(inner.source), ino
 
 
 def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
-    """The volume, and a path below its root, that a URL or a path on a mount means; nothing need be there. The last name may
-    be a symbolic link in the volume, and means the link. Raises ClientError."""
+    """Resolve a URL or a path on a mount to its volume's URL, and a path relative to the volume's root.
+
+    The path need not exist. A symbolic link in its last component is not followed. Raises ClientError.
+    """
     if target.startswith(SCHEME):
         url = VolumeUrl.parse(target)
         return url, url.subdir
@@ -320,7 +358,7 @@ class InodeLocation(NamedTuple):
 
 
 def place_of(target: str) -> InodeLocation:
-    """What a keel:// URL with a volume, or a path on a mount, names. Raises ClientError."""
+    """Resolve a keel:// URL with a volume, or a path on a mount, to an inode's location. Raises ClientError."""
     if target.startswith(SCHEME):
         url = VolumeUrl.parse(target)
         return InodeLocation(url.volume, url.subdir, 0)
@@ -329,7 +367,7 @@ def place_of(target: str) -> InodeLocation:
 
 
 def volume_of(target: str) -> VolumeUrl:
-    """The volume that a keel:// URL names, or that a path on a mount is of. Raises ClientError."""
+    """Return the URL of the volume that a keel:// URL or a path on a mount refers to. Raises ClientError."""
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target)
     path = located(target)
@@ -337,8 +375,11 @@ def volume_of(target: str) -> VolumeUrl:
 
 
 def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:
-    """The admin addresses for `server`: a keel:// URL with or without volume, a path on a mount, host:port[,host:port...], or
-    '' for the configured server."""
+    """Return the admin addresses of `server`, unless `override` or the setting `admin` gives others.
+
+    `server` is a keel:// URL with or without a volume, a path on a mount, host:port[,host:port...], or "" for the configured
+    server.
+    """
     override = override or settings().admin
     if override:
         return tuple(str(parse_address(part)) for part in override.split(","))
@@ -354,10 +395,12 @@ def _server_addresses(server: str) -> tuple[Address, ...]:
 
 
 def model_folders(link: Path, target: Path) -> tuple[Path, ...]:
-    """The folders `snapshots` and `blobs`, if a link leads from one to the other in a repository of the Hugging Face cache.
+    """Return a Hugging Face repository's `snapshots` and `blobs`, if the link points from the first into the second.
 
-    A command for a tree follows such a link out of the tree if both folders have one owner. Any other link could be a
-    tenant's way to the files of another. The repository's name counts too, because two tenants may have the same user ID."""
+    Otherwise return (). A command on a tree follows such a link out of the tree if both directories have the same owner. Any
+    other link could give a tenant access to another's files. The repository's name is checked too, because two tenants may have
+    the same user ID.
+    """
     blobs = target.parent
     if blobs.name != "blobs" or not blobs.parent.name.startswith(("models--", "datasets--", "spaces--")):
         return ()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def user_home() -> Path:
-    """Return the home directory. A user with neither HOME nor a passwd entry, as in a container, gets one that is absent."""
+    """Return the home directory, or a nonexistent path if there is neither HOME nor a passwd entry, as in a container."""
     try:
         return Path.home()
     except RuntimeError:

@@ -1,6 +1,6 @@
 """The Kubernetes API, with objects as plain JSON. Only this module imports lightkube, which finds the server and logs in.
 
-Each method makes one request (`listing`: one for each page), and raises ApiError. Nothing is repeated or cached here.
+Each method makes one request (`listing`: one for each page), and raises ApiError. Nothing is retried or cached here.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _TIMEOUT_S: Final = 30.0
 _KUBELET_S: Final = 5.0
 _WATCH_S: Final = 600  # the server ends a watch after this time, so a dead connection is noticed
 _PAGE: Final = 500
-_EVENT_AGAIN_S: Final = 600.0
+_EVENT_INTERVAL_S: Final = 600.0
 _EVENTS_REMEMBERED: Final = 4096
 _MESSAGE_MAX: Final = 1024
 
@@ -52,7 +52,10 @@ class ResourceKind:
     plural: str
 
     def path(self, namespace: str = "", name: str = "") -> str:
-        """The API path of objects. Omit `namespace` for all, or for a kind without one. Raises ApiError if a name is a path."""
+        """Return the API path of an object or a collection.
+
+        Omit `namespace` for all namespaces, or for a cluster-scoped kind. Raises ApiError if a name could alter the path.
+        """
         if any(part in (".", "..") or set(part) & set("/%?#") for part in (namespace, name)):
             raise ApiError(f"{namespace[:80]!r} and {name[:80]!r} cannot name a {self.name}", HTTPStatus.BAD_REQUEST)
         group = "apis" if "/" in self.api_version else "api"
@@ -73,7 +76,7 @@ STORAGE_CLASS: Final = ResourceKind("storage.k8s.io/v1", "StorageClass", "storag
 
 
 class ApiError(ClientError):
-    """A failed API call. `status`: the HTTP status, such as 409 for a conflict; 0 if the server did not answer."""
+    """A failed API call. `status` is the HTTP status, such as 409 for a conflict, or 0 if the server did not respond."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message, exit_code=ExitCode.FAILURE if status else ExitCode.UNAVAILABLE)
@@ -82,16 +85,16 @@ class ApiError(ClientError):
 
 class ResourceList(NamedTuple):
     items: list[Json]
-    version: str  # from which a watch continues
+    version: str  # the resourceVersion from which a watch continues
 
 
 class Api:
-    """One client of the API server. `namespace`: of its service account or context."""
+    """A client of the API server. `namespace` comes from its service account or kubeconfig context."""
 
     def __init__(self, http: httpx2.AsyncClient, namespace: str) -> None:
         self.namespace = namespace
         self._http = http
-        self._told_s: BoundedMap[tuple[str, ...], float] = BoundedMap(_EVENTS_REMEMBERED)
+        self._event_times_s: BoundedMap[tuple[str, ...], float] = BoundedMap(_EVENTS_REMEMBERED)
 
     @classmethod
     def connect(cls, part: str, kubeconfig: Path | None = None) -> Self:
@@ -99,10 +102,11 @@ class Api:
         try:
             config = (KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()).get()
             assert config is not None
-            # A pod's proxy is for the store. NO_PROXY cannot name the API server, whose address differs between clusters.
+            # A pod's HTTP proxy is meant for the store. NO_PROXY cannot list the API server, whose address differs between
+            # clusters.
             is_direct = "KUBERNETES_SERVICE_HOST" in os.environ or no_proxy.is_in_range(httpx2.URL(config.cluster.server).host)
-            how = client_adapter.ConnectionParams(timeout=httpx2.Timeout(_TIMEOUT_S), trust_env=not is_direct)
-            http = client_adapter.AsyncClient(config, how)
+            parameters = client_adapter.ConnectionParams(timeout=httpx2.Timeout(_TIMEOUT_S), trust_env=not is_direct)
+            http = client_adapter.AsyncClient(config, parameters)
         except (ConfigError, OSError, KeyError) as error:
             raise ApiError(f"cannot find the Kubernetes API ({error}); run this in a pod, or set KUBECONFIG") from error
         http.headers["User-Agent"] = f"keelfs-{part}/{__version__}"
@@ -121,7 +125,7 @@ class Api:
     async def listing(self, kind: ResourceKind, namespace: str = "", *, labels: str = "", fields: str = "") -> ResourceList:
         """List all objects that match the selectors `labels` and `fields`, written as for kubectl."""
         pages = [page async for page in self.pages(kind, namespace, labels=labels, fields=fields)]
-        return ResourceList([one for page in pages for one in page.items], pages[-1].version)
+        return ResourceList([resource for page in pages for resource in page.items], pages[-1].version)
 
     async def pages(
         self, kind: ResourceKind, namespace: str = "", *, labels: str = "", fields: str = ""
@@ -130,7 +134,7 @@ class Api:
         query = {"labelSelector": labels, "fieldSelector": fields, "limit": str(_PAGE)}
         while True:
             page = await self._request("GET", kind.path(namespace), query=query)
-            items = [{"apiVersion": kind.api_version, "kind": kind.name, **one} for one in page["items"] or ()]
+            items = [{"apiVersion": kind.api_version, "kind": kind.name, **resource} for resource in page["items"] or ()]
             yield ResourceList(items, page["metadata"]["resourceVersion"])
             query["continue"] = page["metadata"].get("continue", "")
             if not query["continue"]:
@@ -139,18 +143,23 @@ class Api:
     async def watch(
         self, kind: ResourceKind, version: str, namespace: str = "", *, labels: str = "", fields: str = ""
     ) -> AsyncGenerator[tuple[str, Json]]:
-        """Yield ADDED, MODIFIED, DELETED or BOOKMARK with the object, until the server ends the watch after some minutes.
-        Status 410: the version is too old, list again."""
+        """Yield (event type, object) until the server closes the watch after a few minutes.
+
+        The types are ADDED, MODIFIED, DELETED and BOOKMARK. An ApiError with status 410 means that `version` is too old, and
+        the caller must list again.
+        """
         query = {"labelSelector": labels, "fieldSelector": fields, "resourceVersion": version}
         query |= {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
         timeout = httpx2.Timeout(_TIMEOUT_S, read=_WATCH_S + _TIMEOUT_S)
         with _translated():
-            async with self._http.stream("GET", kind.path(namespace), params=_given(query), timeout=timeout) as response:
+            async with self._http.stream(
+                "GET", kind.path(namespace), params=_without_empty(query), timeout=timeout
+            ) as response:
                 if not response.is_success:
                     await response.aread()
                     raise _refusal(response)
                 rest = b""
-                async for piece in response.aiter_bytes():  # not by lines of text: U+2028 in a string would end one
+                async for piece in response.aiter_bytes():  # aiter_lines would also split at U+2028 in a JSON string
                     *lines, rest = (rest + piece).split(b"\n")
                     for change in map(json.loads, lines):
                         if change["type"] == "ERROR":
@@ -171,26 +180,31 @@ class Api:
     async def patch(
         self, kind: ResourceKind, name: str, namespace: str, changes: Json, *, status: bool = False, strategic: bool = False
     ) -> Json:
-        """Apply a merge patch (RFC 7386), or a strategic one. With `metadata.resourceVersion` in it, the server refuses it with
-        409 if the object has changed. `status`: patch that subresource."""
+        """Apply a merge patch (RFC 7386), or a strategic merge patch. With `status`, patch the status subresource.
+
+        If the patch has `metadata.resourceVersion`, it fails with 409 if the object has changed.
+        """
         form = f"application/{'strategic-' if strategic else ''}merge-patch+json"
         return await self._request("PATCH", kind.path(namespace, name) + ("/status" if status else ""), changes, form=form)
 
     async def delete(
         self, kind: ResourceKind, name: str, namespace: str = "", *, uid: str = "", grace_s: int | None = None
     ) -> None:
-        """Delete an object, if it exists. `uid`: refuse with 409 if the name belongs to another object by now."""
+        """Delete an object, if it exists. With `uid`, fail with 409 if the name now belongs to a different object."""
         assert name, "without a name, this would delete all objects of the kind"
         options = {"preconditions": {"uid": uid} if uid else None, "gracePeriodSeconds": grace_s}
         with _unless_missing():
             await self._request("DELETE", kind.path(namespace, name), options)
 
     async def event(self, about: Json, reason: str, message: str, *, warning: bool = False) -> None:
-        """Show an event in `kubectl describe`. `about` needs apiVersion, kind and metadata (name, uid, perhaps namespace). The
-        same event is sent at most once in ten minutes. Raises nothing."""
+        """Record an Event for `kubectl describe`. Failures are only logged.
+
+        `about` needs apiVersion, kind and metadata (name, uid, and any namespace). The same event is sent at most once in ten
+        minutes.
+        """
         subject = {key: about["metadata"].get(key, "") for key in ("name", "namespace", "uid")}
         key, now_s = (*subject.values(), reason, message), time.time()
-        if now_s < self._told_s.get(key, float("-inf")) + _EVENT_AGAIN_S:
+        if now_s < self._event_times_s.get(key, float("-inf")) + _EVENT_INTERVAL_S:
             return
         event = {
             "metadata": {
@@ -205,7 +219,7 @@ class Api:
             "count": 1,
             **dict.fromkeys(("firstTimestamp", "lastTimestamp"), timestamp(now_s)),
         }
-        self._told_s.put(key, now_s)
+        self._event_times_s.put(key, now_s)
         try:
             await self.create(EVENT, event)
         except ApiError as error:
@@ -216,15 +230,15 @@ class Api:
     ) -> Json:
         headers = {"Content-Type": form} if form else None
         with _translated():
-            response = await self._http.request(method, path, json=body, params=_given(query or {}), headers=headers)
+            response = await self._http.request(method, path, json=body, params=_without_empty(query or {}), headers=headers)
             if not response.is_success:
                 raise _refusal(response)
-            answer: Json = response.json()
-            return answer
+            document: Json = response.json()
+            return document
 
 
 async def kubelet_pods(url: str, token: str) -> list[Json]:
-    """The pods that this machine's kubelet knows. Its certificate is not checked: most kubelets sign their own."""
+    """Return the local kubelet's pods. Its certificate is not verified, because most kubelets use a self-signed one."""
     with _translated():
         async with httpx2.AsyncClient(verify=False, trust_env=False, timeout=_KUBELET_S) as http:
             response = await http.get(f"{url}/pods", headers={"Authorization": f"Bearer {token}"})
@@ -234,20 +248,20 @@ async def kubelet_pods(url: str, token: str) -> list[Json]:
 
 
 def timestamp(seconds: float) -> str:
-    """A time since the epoch as the API writes it."""
+    """Format seconds since the epoch as an RFC 3339 timestamp for the API."""
     return f"{datetime.datetime.fromtimestamp(seconds, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _given(query: dict[str, str]) -> dict[str, str]:
+def _without_empty(query: dict[str, str]) -> dict[str, str]:
     return {key: value for key, value in query.items() if value}
 
 
 def _refusal(response: httpx2.Response) -> ApiError:
     try:
-        why = str(response.json()["message"])
+        reason = str(response.json()["message"])
     except (ValueError, KeyError, TypeError):
-        why = f"{response.status_code} {response.reason_phrase}"
-    return ApiError(f"the Kubernetes API refused a request: {why[:_MESSAGE_MAX]}", response.status_code)
+        reason = f"{response.status_code} {response.reason_phrase}"
+    return ApiError(f"the Kubernetes API refused a request: {reason[:_MESSAGE_MAX]}", response.status_code)
 
 
 @contextlib.contextmanager

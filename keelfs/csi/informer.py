@@ -21,7 +21,10 @@ _log = get_logger(__name__)
 
 
 class Informer(Generic[T]):
-    """Follows the objects of a kind. `extract` returns None for one that is of no interest. `labels`, `fields`: selectors."""
+    """A local cache of the objects of one kind that match the selectors `labels` and `fields`.
+
+    `extract` returns the value to cache for an object, or None to ignore it.
+    """
 
     def __init__(
         self, api: Api, kind: ResourceKind, extract: Callable[[Json], T | None], *, labels: str = "", fields: str = ""
@@ -34,45 +37,45 @@ class Informer(Generic[T]):
         self._labels, self._fields = labels, fields
 
     async def run(self) -> None:
-        """Follow the objects' changes until cancelled. A kind that the cluster does not know yet stays unlisted."""
+        """List and watch until cancelled. `is_listed` stays False while the cluster does not know the kind."""
         version, backoff = "", Backoff(_RETRY)
         while True:
             try:
                 version = version or await self._list()
                 watch = self._api.watch(self._kind, version, labels=self._labels, fields=self._fields)
                 async with contextlib.aclosing(watch) as changes:
-                    async for what, one in changes:
-                        version = one["metadata"]["resourceVersion"]
+                    async for event_type, resource in changes:
+                        version = resource["metadata"]["resourceVersion"]
                         backoff.reset()
-                        self._troubled("")
-                        if what != "BOOKMARK" and self._put(self.by_uid, one, is_gone=what == "DELETED"):
+                        self._set_error("")
+                        if event_type != "BOOKMARK" and self._put(self.by_uid, resource, is_gone=event_type == "DELETED"):
                             self.changed.set()
             except ApiError as error:
                 version = version if error.status in (0, HTTPStatus.TOO_MANY_REQUESTS) else ""
                 if error.status not in (HTTPStatus.GONE, HTTPStatus.NOT_FOUND):
                     _log.warning("cannot follow the changes", kind=self._kind.name, why=str(error))
-                    self._troubled(str(error))
+                    self._set_error(str(error))
             await asyncio.sleep(backoff.next())
 
-    def _troubled(self, why: str) -> None:
-        if why != self.trouble:
-            self.trouble = why
+    def _set_error(self, reason: str) -> None:
+        if reason != self.trouble:
+            self.trouble = reason
             self.changed.set()
 
     async def _list(self) -> str:
         fresh: dict[str, T] = {}
         async for page in self._api.pages(self._kind, labels=self._labels, fields=self._fields):
-            for found in page.items:
-                self._put(fresh, found, is_gone=False)
+            for resource in page.items:
+                self._put(fresh, resource, is_gone=False)
         self.by_uid, self.is_listed, self.trouble = fresh, True, ""
         self.changed.set()
         return page.version
 
-    def _put(self, by_uid: dict[str, T], found: Json, *, is_gone: bool) -> bool:
-        """Whether this has changed anything."""
-        uid, extract = found["metadata"]["uid"], None
-        with contextlib.suppress(LookupError, TypeError, ValueError):  # an odd object costs only itself
-            extract = None if is_gone else self._extract(found)
+    def _put(self, by_uid: dict[str, T], resource: Json, *, is_gone: bool) -> bool:
+        """Store or remove an object's extract, and return whether it has changed."""
+        uid, extract = resource["metadata"]["uid"], None
+        with contextlib.suppress(LookupError, TypeError, ValueError):  # skip a malformed object, and keep watching
+            extract = None if is_gone else self._extract(resource)
         if extract == by_uid.get(uid):
             return False
         if extract is None:

@@ -22,7 +22,13 @@ class CallMetrics:
 
 
 _ROWS: Final[tuple[Metric[CallMetrics], ...]] = (
-    Metric("keelfs_csi_calls_total", "counter", "CSI calls that have ended.", lambda it: it.counts, ("call", "code")),
-    Metric("keelfs_csi_call_duration_seconds", "histogram", "Time to answer a CSI call.", lambda it: it.durations, ("call",)),
+    Metric("keelfs_csi_calls_total", "counter", "CSI calls that have ended.", lambda metrics: metrics.counts, ("call", "code")),
+    Metric(
+        "keelfs_csi_call_duration_seconds",
+        "histogram",
+        "Time to answer a CSI call.",
+        lambda metrics: metrics.durations,
+        ("call",),
+    ),
 )
 PLUGIN: Final[tuple[MetricGroup[CallMetrics, Any], ...]] = (MetricGroup(lambda calls: calls, _ROWS), *BASIC)

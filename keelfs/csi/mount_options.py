@@ -1,6 +1,7 @@
-"""The `mountOptions` of a StorageClass or PersistentVolume, validated, and the arguments of `keelfs mount` that they stand for.
+"""Validates the `mountOptions` of a StorageClass or PersistentVolume, and converts them to arguments of `keelfs mount`.
 
-Options that name files or addresses are missing on purpose, and so are `suid` and `dev`: tenants write these file systems.
+Options that name files or addresses are deliberately unsupported. So are `suid` and `dev`, because tenants control the contents
+of these file systems.
 """
 
 from __future__ import annotations
@@ -48,9 +49,9 @@ class CsiMountOptions:
     words: tuple[str, ...] = ()
 
     @classmethod
-    def parse(cls, given: Iterable[str]) -> Self:
+    def parse(cls, options: Iterable[str]) -> Self:
         """Parse mount options. Each item may hold several, separated by commas. Raises ClientError."""
-        words = tuple(word for item in given for text in item.split(",") for word in effective_options(text.strip()))
+        words = tuple(word for item in options for text in item.split(",") for word in effective_options(text.strip()))
         if len(words) > _COUNT_MAX:
             raise ClientError(f"there are more than {_COUNT_MAX} mountOptions; remove some", exit_code=ExitCode.USAGE)
         for word in words:
@@ -58,9 +59,9 @@ class CsiMountOptions:
             if name in _SETTINGS and not re.fullmatch(_SETTINGS[name][0], value, re.ASCII):
                 raise ClientError(f"the mount option {name} needs {_SETTINGS[name][1]}", exit_code=ExitCode.USAGE)
             if name not in _SETTINGS and word not in (*_FLAGS, *_SWITCHES):
-                known = ", ".join(sorted((*_FLAGS, *_SWITCHES, *(f"{one}=" for one in _SETTINGS))))
-                why = f"mountOptions cannot have {name[:40]!r}; the options are {known}"
-                raise ClientError(why, exit_code=ExitCode.USAGE)
+                supported = ", ".join(sorted((*_FLAGS, *_SWITCHES, *(f"{setting}=" for setting in _SETTINGS))))
+                message = f"mountOptions cannot have {name[:40]!r}; the options are {supported}"
+                raise ClientError(message, exit_code=ExitCode.USAGE)
         return cls(words)
 
     def arguments(self) -> list[str]:
@@ -71,10 +72,12 @@ class CsiMountOptions:
         return [*settings, *switches, *(("-o", flags) if flags else ())]
 
     def for_kernel(self, source: str = "keelfs", *, squashed: bool = False) -> kernel_mount.MountOptions:
-        """The options for mount(2). `squashed`: all callers become one user, so the kernel must not check permissions."""
-        chosen: dict[str, Any] = dict(OPTIONS[word] for word in self.words if word in _FLAGS)
+        """Return the options for mount(2). If `squashed`, all callers map to one user, and the kernel must not check
+        permissions.
+        """
+        flags: dict[str, Any] = dict(OPTIONS[word] for word in self.words if word in _FLAGS)
         checks = not squashed and self._settings().get("squash") != "all"
-        return kernel_mount.MountOptions(fsname=source, default_permissions=checks, **chosen)
+        return kernel_mount.MountOptions(fsname=source, default_permissions=checks, **flags)
 
     def _settings(self) -> dict[str, str]:
         return {name: value for name, is_set, value in (word.partition("=") for word in self.words) if is_set}

@@ -17,7 +17,7 @@ RESERVED_PREFIXES: Final = (CSI_PREFIX, "storage.kubernetes.io/")
 CLAIM_NAME: Final = f"{CSI_PREFIX}pvc/name"
 CLAIM_NAMESPACE: Final = f"{CSI_PREFIX}pvc/namespace"
 PV_NAME: Final = f"{CSI_PREFIX}pv/name"
-SNAPSHOT_NAMESPACE: Final = f"{CSI_PREFIX}volumesnapshot/namespace"  # the snapshotter adds it to those of its class
+SNAPSHOT_NAMESPACE: Final = f"{CSI_PREFIX}volumesnapshot/namespace"  # the snapshotter adds it to the class's parameters
 
 #: Volume attributes that the kubelet adds for NodePublishVolume.
 POD_NAME: Final = f"{CSI_PREFIX}pod.name"
@@ -27,7 +27,7 @@ POD_UID: Final = f"{CSI_PREFIX}pod.uid"
 #: The DaemonSet whose pods reserve a slot for a mount pod on each node.
 PLACEHOLDER: Final = "keelfs-placeholder"
 
-#: The label of a mount pod, whose value its successors share, and its annotations. Only a mount for one claim has a handle.
+#: A mount pod's label, which replacement pods inherit, and its annotations. Only a single claim's mount has a handle.
 MOUNT_LABEL: Final = f"{PREFIX}mount"
 MOUNT_VOLUME: Final = f"{PREFIX}volume"
 MOUNT_PATH: Final = f"{PREFIX}path"

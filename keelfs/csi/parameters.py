@@ -1,6 +1,6 @@
 """The parameters of a StorageClass and the attributes of a PersistentVolume, validated (docs/reference/kubernetes.md).
 
-Both are maps of strings with camelCase keys, and only administrators write them. Unknown keys are refused, because a misspelt
+Both are maps of strings with camelCase keys, and only administrators write them. Unknown keys are refused, because a mistyped
 one would silently have no effect.
 """
 
@@ -23,7 +23,7 @@ from keelfs.core.snapshots import namespace
 from keelfs.csi.names import RESERVED_PREFIXES
 
 PLACEHOLDER: Final = re.compile(r"\$\{([^}]*)\}")
-#: One name in a path that the controller makes. It cannot begin with a dot, as the controller's own directory does.
+#: A path component that the controller creates. A leading dot is reserved for the controller's own directory.
 PLAIN_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,254}"
 SNAPSHOTS: Final = namespace.NAME.decode()
 
@@ -36,19 +36,19 @@ _ID_MAX: Final = 2**32 - 2
 
 
 def quantity(text: str, scale: int = 1) -> int:
-    """A Kubernetes quantity such as `10Gi` or `1G`, times `scale`, rounded up. Raises ClientError."""
-    found = re.fullmatch(_QUANTITY, text)
-    if found is None:
+    """Parse a Kubernetes quantity such as `10Gi` or `1G`, multiply it by `scale`, and round up. Raises ClientError."""
+    match = re.fullmatch(_QUANTITY, text)
+    if match is None:
         raise ClientError(f"{text[:40]!r} is not a quantity; write for example 10Gi", exit_code=ExitCode.USAGE)
-    return math.ceil(Fraction(f"{found[1]}e{found[3] or 0}") * _UNITS.get(found[2], 1) * scale)
+    return math.ceil(Fraction(f"{match[1]}e{match[3] or 0}") * _UNITS.get(match[2], 1) * scale)
 
 
 def in_snapshot(path: str) -> bool:
-    """Whether a volume's path leads into a snapshot. Such a volume has no quota, and shares no mount."""
+    """Return whether a CSI volume's path is inside a snapshot. Such a volume has no quota, and never shares a mount."""
     return SNAPSHOTS in path.split("/")
 
 
-def _like(pattern: str, advice: str) -> AfterValidator:
+def _matching(pattern: str, advice: str) -> AfterValidator:
     def check(text: str) -> str:
         if not re.fullmatch(pattern, text, re.ASCII):
             raise ValueError(advice)
@@ -89,15 +89,17 @@ def _policy(text: str) -> str:
         raise ValueError(error.detail) from error
 
 
-Quantity = Annotated[str, _like(f"({_QUANTITY})?", "write a quantity such as 500m or 2Gi")]
-VolumeName = Annotated[str, _like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", "write 1 to 63 letters, digits, '.', '_' and '-'")]
+Quantity = Annotated[str, _matching(f"({_QUANTITY})?", "write a quantity such as 500m or 2Gi")]
+VolumeName = Annotated[str, _matching(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", "write 1 to 63 letters, digits, '.', '_' and '-'")]
 VolumeNames = Annotated[
-    str, _like(r"\*|([a-z0-9][a-z0-9-]{0,62}(, ?|$)){0,128}", "write up to 128 names of volumes, separated by commas, or *")
+    str, _matching(r"\*|([a-z0-9][a-z0-9-]{0,62}(, ?|$)){0,128}", "write up to 128 names of volumes, separated by commas, or *")
 ]
 VolumePath = Annotated[str, AfterValidator(_path)]
 Cache = Annotated[
     str,
-    _like(r"|none|emptyDir|hostPath:/[^\0]{1,1024}|pvc:[a-z0-9.-]{1,253}", "write none, emptyDir, hostPath:/PATH or pvc:NAME"),
+    _matching(
+        r"|none|emptyDir|hostPath:/[^\0]{1,1024}|pvc:[a-z0-9.-]{1,253}", "write none, emptyDir, hostPath:/PATH or pvc:NAME"
+    ),
 ]
 
 
@@ -107,26 +109,25 @@ class Strings(BaseModel):
     model_config = ConfigDict(alias_generator=to_camel, extra="forbid", frozen=True)
 
     @classmethod
-    def parse(cls, given: Mapping[str, str]) -> Self:
-        """Parse the strings, except keys that Kubernetes reserves. Raises ClientError, which names each wrong key."""
+    def parse(cls, strings: Mapping[str, str]) -> Self:
+        """Parse the strings, except keys that Kubernetes reserves. Raises ClientError, which names each invalid key."""
         try:
-            return cls.model_validate({key: value for key, value in given.items() if not key.startswith(RESERVED_PREFIXES)})
+            return cls.model_validate({key: value for key, value in strings.items() if not key.startswith(RESERVED_PREFIXES)})
         except ValidationError as error:
-            said = {"extra_forbidden": "there is no such setting", "missing": "this setting is required"}
-            wrong = [
-                ": ".join(
-                    [*(str(key)[:80] for key in one["loc"]), said.get(one["type"], one["msg"]).removeprefix("Value error, ")]
-                )
-                for one in error.errors()[:8]
-            ]
-            raise ClientError(f"{'; '.join(wrong)} (see docs/reference/kubernetes.md)", exit_code=ExitCode.USAGE) from None
+            wording = {"extra_forbidden": "there is no such setting", "missing": "this setting is required"}
+            problems = []
+            for detail in error.errors()[:8]:
+                location = [str(key)[:80] for key in detail["loc"]]
+                message = wording.get(detail["type"], detail["msg"]).removeprefix("Value error, ")
+                problems.append(": ".join([*location, message]))
+            raise ClientError(f"{'; '.join(problems)} (see docs/reference/kubernetes.md)", exit_code=ExitCode.USAGE) from None
 
 
 class MountSettings(Strings):
-    """How a claim is mounted. Empty: the node's settings decide."""
+    """The settings of a claim's mount. Empty values fall back to the node's settings."""
 
     mount_sharing: Literal["claim", "class", "volume"] = "claim"
-    mount_image: Annotated[str, _like(r"[\w.:/@-]{0,512}", "write the name of an image")] = ""
+    mount_image: Annotated[str, _matching(r"[\w.:/@-]{0,512}", "write the name of an image")] = ""
     mount_cpu_request: Quantity = ""
     mount_cpu_limit: Quantity = ""
     mount_memory_request: Quantity = ""
@@ -137,18 +138,18 @@ class MountSettings(Strings):
     warmup_seconds: Annotated[int, Field(ge=1, le=3600)] = 60  # the application starts after this time at the latest
 
     def mount_attributes(self) -> dict[str, str]:
-        """The settings that were given, as volume attributes."""
-        given = self.model_dump(by_alias=True, exclude_unset=True, include=set(MountSettings.model_fields))
-        return {key: str(value) for key, value in given.items()}
+        """Return the explicitly set values as volume attributes."""
+        explicit = self.model_dump(by_alias=True, exclude_unset=True, include=set(MountSettings.model_fields))
+        return {key: str(value) for key, value in explicit.items()}
 
 
 class VolumeAttributes(MountSettings):
     """The attributes of a PersistentVolume. Paths begin at the volume's root, and have no slash at either end."""
 
     volume: VolumeName
-    path: VolumePath = ""  # what the claim's pods see
-    directory: VolumePath = ""  # of the class; `path` is in it
-    attached_volumes: VolumeNames = ""  # which pods may reach through junctions
+    path: VolumePath = ""  # the directory that the claim's pods see
+    directory: VolumePath = ""  # the StorageClass's directory, which contains `path`
+    attached_volumes: VolumeNames = ""  # the volumes that pods may reach through junctions
 
     @property
     def attached(self) -> tuple[str, ...]:
@@ -170,12 +171,14 @@ class ClassParameters(MountSettings):
     reclaim: Literal["trash", "remove"] = "trash"
     store: Annotated[
         str,
-        _like(r"(s3|gs|az|file)://[^\s@]{1,1024}", "write s3://BUCKET/PREFIX, or a gs:// or az:// URL, without credentials"),
+        _matching(
+            r"(s3|gs|az|file)://[^\s@]{1,1024}", "write s3://BUCKET/PREFIX, or a gs:// or az:// URL, without credentials"
+        ),
     ] = ""
     data_access: Literal["direct", "presigned"] = "direct"
     uid: Annotated[int, Field(ge=0, le=_ID_MAX)] = 0
     gid: Annotated[int, Field(ge=0, le=_ID_MAX)] = 0
-    mode: Annotated[str, _like(r"[0-7]{3,4}", "write an octal mode such as 0770")] = "0777"
+    mode: Annotated[str, _matching(r"[0-7]{3,4}", "write an octal mode such as 0770")] = "0777"
     inodes: Annotated[int, Field(ge=0, lt=2**63)] = 0
     policy: Annotated[str, AfterValidator(_policy)] = ""
     topology: Literal["any", "allowed", "first"] = "any"
@@ -184,7 +187,7 @@ class ClassParameters(MountSettings):
     def _one_layout(self) -> Self:
         if bool(self.volume) == bool(self.store):
             raise ValueError("give either volume, for a directory per claim, or store, for a volume per claim")
-        others = {"directory", "path_pattern", "reclaim"} if self.store else {"data_access"}
-        if wrong := sorted(map(to_camel, others & self.model_fields_set)):
-            raise ValueError(f"{', '.join(wrong)} cannot be used with {'store' if self.store else 'volume'}")
+        inapplicable = {"directory", "path_pattern", "reclaim"} if self.store else {"data_access"}
+        if conflicts := sorted(map(to_camel, inapplicable & self.model_fields_set)):
+            raise ValueError(f"{', '.join(conflicts)} cannot be used with {'store' if self.store else 'volume'}")
         return self

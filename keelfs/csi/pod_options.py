@@ -1,4 +1,4 @@
-"""What the chart adds to the pods and containers that KeelFS builds itself. The lists hold objects of Kubernetes."""
+"""The Helm chart's additions to the pods and containers that KeelFS creates. The lists hold Kubernetes objects."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _Objects = tuple[dict[str, Any], ...]
 
 
 class ContainerOptions(BaseModel):
-    """For a container that runs `keelfs mount`."""
+    """Additions to a container that runs `keelfs mount`."""
 
     model_config = ConfigDict(alias_generator=to_camel, extra="forbid", frozen=True)
 
@@ -20,7 +20,7 @@ class ContainerOptions(BaseModel):
     volume_mounts: _Objects = ()
 
     def added_to(self, container: dict[str, Any]) -> dict[str, Any]:
-        """The container with these variables and mounts appended. Of two variables with one name, the later one counts."""
+        """Return the container with these variables and mounts appended. They override earlier variables of the same name."""
         return container | {
             "env": [*container["env"], *self.env],
             "volumeMounts": [*container["volumeMounts"], *self.volume_mounts],
@@ -28,7 +28,7 @@ class ContainerOptions(BaseModel):
 
 
 class PodOptions(ContainerOptions):
-    """For a mount pod."""
+    """Additions to a mount pod."""
 
     pod_labels: dict[str, str] = {}
     pod_annotations: dict[str, str] = {}

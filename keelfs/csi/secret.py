@@ -1,6 +1,6 @@
-"""The Secret that leads to a KeelFS cluster: its servers, a client certificate, and perhaps the keys of bucket and volume.
+"""The Secret for accessing a KeelFS cluster: its servers, a client certificate, and optional bucket and volume keys.
 
-No message quotes a value of it.
+Messages must never quote its values.
 """
 
 from __future__ import annotations
@@ -44,8 +44,11 @@ _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERT
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """A cluster's addresses and credentials. `ca`, `cert`, `key`: PEM; empty for a cluster without TLS. `volume_keys`: of an
-    encrypted volume; the first is for new ones. `key_namespaces`: those whose sidecars may get them."""
+    """A cluster's addresses and credentials.
+
+    `ca`, `cert` and `key` are PEM text, or empty for a cluster without TLS. `volume_keys` unlock encrypted volumes, and new
+    volumes use the first. Only sidecars in `key_namespaces` may receive these keys.
+    """
 
     servers: tuple[Address, ...]
     ca: str = field(default="", repr=False)
@@ -56,27 +59,31 @@ class Secret:
     key_namespaces: tuple[str, ...] = ()
 
     @classmethod
-    def parse(cls, given: Mapping[str, str]) -> Self:
+    def parse(cls, secrets: Mapping[str, str]) -> Self:
         """Parse the `secrets` of a CSI request. Raises ClientError."""
-        if not given:
-            raise _wrong("is missing; name it in the class (csi.storage.k8s.io/*-secret-name) or in the PersistentVolume")
-        needed = ("servers",) if given.get("insecure", "").strip() == "true" else ("servers", *_TLS_KEYS)
-        if missing := [key for key in needed if not given.get(key)]:
-            raise _wrong(f"lacks {', '.join(missing)}; add the missing keys")
+        if not secrets:
+            raise _secret_error(
+                "is missing; name it in the class (csi.storage.k8s.io/*-secret-name) or in the PersistentVolume"
+            )
+        needed = ("servers",) if secrets.get("insecure", "").strip() == "true" else ("servers", *_TLS_KEYS)
+        if missing := [key for key in needed if not secrets.get(key)]:
+            raise _secret_error(f"lacks {', '.join(missing)}; add the missing keys")
         try:
-            servers = tuple(parse_address(part.strip()) for part in given["servers"].split(",")[:_SERVERS_MAX])
+            servers = tuple(parse_address(part.strip()) for part in secrets["servers"].split(",")[:_SERVERS_MAX])
         except ClientError:
-            raise _wrong("has a wrong value for servers; write host[:port],...") from None
-        given = {**given, _GOOGLE_KEY: "".join(given.get(_GOOGLE_KEY, "").splitlines())}  # JSON needs no line breaks
-        variables = tuple((name, given[name].strip()) for name in STORE_VARIABLES if given.get(name))
-        if wrong := [name for name, value in variables if not value.isprintable()]:  # a second line could run a command
-            raise _wrong(f"has a line break or a control character in {wrong[0]}; remove it")
-        ca, cert, key = (given[name] if name in needed else "" for name in _TLS_KEYS)
+            raise _secret_error("has a wrong value for servers; write host[:port],...") from None
+        secrets = {**secrets, _GOOGLE_KEY: "".join(secrets.get(_GOOGLE_KEY, "").splitlines())}  # JSON needs no line breaks
+        variables = tuple((name, secrets[name].strip()) for name in STORE_VARIABLES if secrets.get(name))
+        if unprintable := [name for name, value in variables if not value.isprintable()]:  # a second line could run a command
+            raise _secret_error(f"has a line break or a control character in {unprintable[0]}; remove it")
+        ca, cert, key = (secrets[name] if name in needed else "" for name in _TLS_KEYS)
         try:
-            keys = tuple(KeySource(text=given[VOLUME_KEY].encode()).read()) if VOLUME_KEY in given else ()
+            keys = tuple(KeySource(text=secrets[VOLUME_KEY].encode()).read()) if VOLUME_KEY in secrets else ()
         except KeyUnusable:
-            raise _wrong(f"has a wrong value for {VOLUME_KEY}; write one key on each line: 32 bytes in hex or base64") from None
-        return cls(servers, ca, cert, key, variables, keys, tuple(given.get(KEY_NAMESPACES, "").replace(",", " ").split()))
+            raise _secret_error(
+                f"has a wrong value for {VOLUME_KEY}; write one key on each line: 32 bytes in hex or base64"
+            ) from None
+        return cls(servers, ca, cert, key, variables, keys, tuple(secrets.get(KEY_NAMESPACES, "").replace(",", " ").split()))
 
     @property
     def insecure(self) -> bool:
@@ -84,22 +91,24 @@ class Secret:
 
     @property
     def public_ca(self) -> str:
-        """What a mount pod or a sidecar gets of `ca`: its certificates, without anything else, such as the CA's key."""
-        return "".join(f"{one}\n" for one in _CERTIFICATE.findall(self.ca))
+        """The certificates in `ca`, for mount pods and sidecars. Anything else, such as the CA's private key, is stripped."""
+        return "".join(f"{certificate}\n" for certificate in _CERTIFICATE.findall(self.ca))
 
     @property
     def key_file(self) -> str:
-        """The text of `volume_keys` as a mount reads them."""
+        """The `volume_keys` in the format of a mount's key file."""
         return "".join(f"{key.hex()}\n" for key in self.volume_keys)
 
     def require_key(self, encryption: Encryption | None) -> None:
-        """Raise ClientError unless a mount can start with this Secret on a volume with this setting."""
+        """Raise ClientError unless this Secret's keys match the volume's `encryption` setting."""
         if encryption is None and self.volume_keys:
-            raise _wrong(
+            raise _secret_error(
                 f"has a {VOLUME_KEY}, but the volume is not encrypted; use another Secret, or run `keelfs volume key enable`"
             )
         if encryption is not None and encryption.key_id not in map(key_id, self.volume_keys):
-            raise _wrong(f"lacks the encrypted volume's key, whose ID is {encryption.key_id}; add it to {VOLUME_KEY} as a line")
+            raise _secret_error(
+                f"lacks the encrypted volume's key, whose ID is {encryption.key_id}; add it to {VOLUME_KEY} as a line"
+            )
 
     def url(self, volume: str, path: str = "") -> VolumeUrl:
         return VolumeUrl(self.servers, volume, path.encode())
@@ -120,17 +129,18 @@ class Secret:
             chain = x509.load_pem_x509_certificates(self.cert.encode())
             name = principals(alternative_names(chain[0])[1])[0].name
         except Exception:  # the errors of the X.509 parser have no common base
-            raise _wrong("has no KeelFS client certificate in tls.crt; create one with `keelfs cluster certs client`") from None
+            raise _secret_error(
+                "has no KeelFS client certificate in tls.crt; create one with `keelfs cluster certs client`"
+            ) from None
         limit = Grant(name, Role.MOUNT, volume, path.encode(), mode=Mode.READ_ONLY if read_only else Mode.READ_WRITE)
         try:
             return tokens.create(limit, label, now_s, ttl_s, chain, self.key.encode(), attached)
         except Denied as error:
-            raise _wrong(f"cannot sign a token: {error}") from None
+            raise _secret_error(f"cannot sign a token: {error}") from None
 
     @contextlib.contextmanager
     def files(self) -> Iterator[ClientTlsFiles | None]:
-        """The certificates as files in this process's memory, so that the key never reaches a disk. None: without TLS. Raises
-        ClientError."""
+        """Yield the TLS files as memfds, so that the key never reaches a disk. Yield None without TLS. Raises ClientError."""
         if self.insecure:
             yield None
             return
@@ -144,19 +154,21 @@ class Secret:
             try:
                 files.context()
             except ClientError:
-                raise _wrong("cannot be used: ca.crt, tls.crt and tls.key must be PEM, and the key must fit tls.crt") from None
+                raise _secret_error(
+                    "cannot be used: ca.crt, tls.crt and tls.key must be PEM, and the key must fit tls.crt"
+                ) from None
             yield files
 
 
 def values(secret: Mapping[str, Any]) -> dict[str, str]:
-    """The data of a Secret object of the API, as a CSI request carries them."""
+    """Decode the base64 `data` of a Secret object into the strings that a CSI request carries."""
     return {key: base64.b64decode(value).decode(errors="replace") for key, value in (secret.get("data") or {}).items()}
 
 
-def encoded(given: Mapping[str, str]) -> dict[str, str]:
+def encoded(strings: Mapping[str, str]) -> dict[str, str]:
     """The reverse of `values`: the `data` of a Secret object."""
-    return {key: base64.b64encode(value.encode()).decode() for key, value in given.items()}
+    return {key: base64.b64encode(value.encode()).decode() for key, value in strings.items()}
 
 
-def _wrong(what: str) -> ClientError:
-    return ClientError(f"the Secret {what}", exit_code=ExitCode.USAGE)
+def _secret_error(problem: str) -> ClientError:
+    return ClientError(f"the Secret {problem}", exit_code=ExitCode.USAGE)

@@ -34,7 +34,7 @@ Mode = csi.VolumeCapability.AccessMode
 READ_ONLY_MODES: Final = frozenset({Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY})
 
 _GRACE_S: Final = 5.0
-_DETAILS_MAX: Final = 1024  # a client drops an answer with long trailers
+_DETAILS_MAX: Final = 1024  # gRPC clients reject responses with long trailers
 _BY_ERRNO: Final = {
     errno.EACCES: StatusCode.PERMISSION_DENIED,
     errno.EPERM: StatusCode.PERMISSION_DENIED,
@@ -68,13 +68,13 @@ def code_of(error: ClientError) -> StatusCode:
 
 def require(request: Any, *fields: str) -> None:
     """Raise CsiError if one of these fields of a request is empty."""
-    given = {field.name for field, _ in request.ListFields()}
-    if missing := [field for field in fields if field not in given]:
+    present = {field.name for field, _ in request.ListFields()}
+    if missing := [field for field in fields if field not in present]:
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the request lacks {', '.join(missing)}")
 
 
 def unsupported(capability: csi.VolumeCapability) -> str:
-    """Why a volume cannot be used in this way; empty if it can. Raises CsiError if the capability is incomplete."""
+    """Return the reason why a capability is unsupported, or "" if it is supported. Raises CsiError if it is incomplete."""
     if not capability.WhichOneof("access_type") or not capability.access_mode.mode:
         raise CsiError(StatusCode.INVALID_ARGUMENT, "a volume capability needs an access type and an access mode")
     if capability.HasField("block"):
@@ -87,18 +87,21 @@ def unsupported(capability: csi.VolumeCapability) -> str:
 
 
 class OneAtATime:
-    """Runs one operation at a time for each volume. An operation outlives a caller that gives up, so a deadline never leaves
-    half a step behind, and a slow operation ends at last."""
+    """Runs one operation at a time per volume.
+
+    An operation continues if its caller is cancelled. So a deadline never leaves a step half done, and a slow operation
+    eventually completes.
+    """
 
     def __init__(self) -> None:
         self._running: SharedTasks[str, Any] = SharedTasks()
 
     async def run(self, key: str, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run an operation to its end, or raise CsiError (ABORTED) if another one is running for `key`."""
+        """Run an operation to completion, or raise CsiError (ABORTED) if another one is running for `key`."""
         if key in self._running:
             raise CsiError(StatusCode.ABORTED, f"another operation on {key[:128]} is in progress; try again")
         task: asyncio.Task[T] = self._running.start(key, operation())
-        await asyncio.wait([task])  # a caller that is gone by then learns of a failure when it tries again
+        await asyncio.wait([task])  # does not cancel the task; a cancelled caller sees any failure when it retries
         return task.result()
 
     async def close(self) -> None:
@@ -107,7 +110,7 @@ class OneAtATime:
 
 
 class IdentityService(csi_pb2_grpc.IdentityServicer):
-    """The CSI identity service. `topology`: the nodes report where they are."""
+    """The CSI identity service. With `topology`, it advertises topology constraints."""
 
     def __init__(self, *, topology: bool = False) -> None:
         self._topology = topology
@@ -118,44 +121,47 @@ class IdentityService(csi_pb2_grpc.IdentityServicer):
     async def GetPluginCapabilities(
         self, request: csi.GetPluginCapabilitiesRequest, context: object
     ) -> csi.GetPluginCapabilitiesResponse:
-        answer = csi.GetPluginCapabilitiesResponse()
-        answer.capabilities.add().service.type = csi.PluginCapability.Service.CONTROLLER_SERVICE
-        answer.capabilities.add().volume_expansion.type = csi.PluginCapability.VolumeExpansion.ONLINE
+        response = csi.GetPluginCapabilitiesResponse()
+        response.capabilities.add().service.type = csi.PluginCapability.Service.CONTROLLER_SERVICE
+        response.capabilities.add().volume_expansion.type = csi.PluginCapability.VolumeExpansion.ONLINE
         if self._topology:
-            answer.capabilities.add().service.type = csi.PluginCapability.Service.VOLUME_ACCESSIBILITY_CONSTRAINTS
-        return answer
+            response.capabilities.add().service.type = csi.PluginCapability.Service.VOLUME_ACCESSIBILITY_CONSTRAINTS
+        return response
 
     async def Probe(self, request: csi.ProbeRequest, context: object) -> csi.ProbeResponse:
-        answer = csi.ProbeResponse()
-        answer.ready.value = True
-        return answer
+        response = csi.ProbeResponse()
+        response.ready.value = True
+        return response
 
 
-class _Statuses(grpc.aio.ServerInterceptor):
-    """The boundary at which exceptions become status codes, and calls are counted."""
+class _StatusInterceptor(grpc.aio.ServerInterceptor):
+    """Converts exceptions to status codes, and records the metrics of calls."""
 
     def __init__(self, calls: CallMetrics) -> None:
         self._calls = calls
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
-        handler, call = await continuation(handler_call_details), handler_call_details.method.rpartition("/")[2]
+        handler = await continuation(handler_call_details)
+        call = handler_call_details.method.rpartition("/")[2]
         if handler is None:
             return None
 
         async def answer(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
-            began_s, code = time.monotonic(), StatusCode.CANCELLED  # if the caller gives up
+            began_s = time.monotonic()
+            code = StatusCode.CANCELLED  # recorded if the call is cancelled
             try:
-                result, code = await handler.unary_unary(request, context), StatusCode.OK
+                result = await handler.unary_unary(request, context)
+                code = StatusCode.OK
                 return result
             except ClientError as error:
-                code, why = code_of(error), str(error)
-                _log.warning("a call failed", call=call, code=code.name, why=why)
+                code, details = code_of(error), str(error)
+                _log.warning("a call failed", call=call, code=code.name, why=details)
             except Exception as error:
-                code, why = StatusCode.INTERNAL, f"{call} failed with {type(error).__name__}; see the driver's log"
+                code, details = StatusCode.INTERNAL, f"{call} failed with {type(error).__name__}; see the driver's log"
                 _log.exception("a call failed unexpectedly", call=call)
             finally:
                 self._calls.add(call, code.name, time.monotonic() - began_s)
-            return await context.abort(code, why[:_DETAILS_MAX])
+            return await context.abort(code, details[:_DETAILS_MAX])
 
         deserializer = decoding.deserializer(handler.request_deserializer)
         return grpc.unary_unary_rpc_method_handler(answer, deserializer, handler.response_serializer)
@@ -165,10 +171,12 @@ class _Statuses(grpc.aio.ServerInterceptor):
 async def serving(
     path: Path, add: Callable[[grpc.aio.Server], None], *, topology: bool = False, metrics: str = ""
 ) -> AsyncIterator[None]:
-    """Serve the identity service, and the services that `add` adds, on a Unix socket. A socket that a predecessor left is
-    replaced. `metrics`: an address for metrics and probes, which opens after the socket. Raises ClientError."""
+    """Serve the identity service, and those that `add` registers, on a Unix socket. A stale socket is replaced.
+
+    `metrics` is the address for metrics and probes, which starts listening after the socket. Raises ClientError.
+    """
     calls = CallMetrics()
-    server = grpc.aio.server(interceptors=[_Statuses(calls)], options=[decoding.NO_COMPRESSION])
+    server = grpc.aio.server(interceptors=[_StatusInterceptor(calls)], options=[decoding.NO_COMPRESSION])
     csi_pb2_grpc.add_IdentityServicer_to_server(IdentityService(topology=topology), server)
     add(server)
     try:

@@ -1,1 +1,1 @@
-"""The web dashboard (docs/operations/dashboard.md). Start with pages.py; app.py has the rules of HTTP."""
+"""The web dashboard (docs/operations/dashboard.md). Start with pages.py; app.py handles HTTP."""

@@ -28,8 +28,8 @@ RESTORE_INODES_MAX: Final = 100_000
 
 
 def _back_up(client: AdminClient, query: FormFields, _: FormFields) -> str:
-    made = client.run_backup(query.text("volume"))
-    return f"Volume {made.volume} is backed up as {made.name}."
+    backup = client.run_backup(query.text("volume"))
+    return f"Volume {backup.volume} is backed up as {backup.name}."
 
 
 def _transfer(client: AdminClient, query: FormFields, _: FormFields) -> str:
@@ -65,16 +65,16 @@ def _restore(client: AdminClient, query: FormFields, _: FormFields) -> str:
             f"the trash holds more than {RESTORE_INODES_MAX:,} files; restore this one with `keelfs trash restore`"
         )
     view = TrashView(WholeTrash(client, volume))
-    inside: defaultdict[int, list[Removed]] = defaultdict(list)
+    children: defaultdict[int, list[Removed]] = defaultdict(list)
     for item in view.items:
-        inside[item.parent].append(item)
-    wanted = [item for item in view.items if item.entry == query.raw("entry")]
-    if not wanted:
+        children[item.parent].append(item)
+    to_restore = [item for item in view.items if item.entry == query.raw("entry")]
+    if not to_restore:
         raise ClientError("it is no longer in the trash", exit_code=ExitCode.NO_VOLUME)
-    for item in wanted:  # grows while it is read
-        wanted += view.newest(inside.pop(item.ino, ()))
-    outcomes = view.restore(wanted)
-    if failed := [one for one in outcomes if one.errno]:
+    for item in to_restore:  # the list grows during the iteration
+        to_restore += view.newest(children.pop(item.ino, ()))
+    outcomes = view.restore(to_restore)
+    if failed := [outcome for outcome in outcomes if outcome.errno]:
         raise ClientError(
             f"{len(failed)} of {len(outcomes)} were not restored, such as {os.fsdecode(failed[0].path)}: "
             f"{os.strerror(failed[0].errno)}. `keelfs trash restore --to` restores into another directory"
@@ -83,20 +83,24 @@ def _restore(client: AdminClient, query: FormFields, _: FormFields) -> str:
 
 
 def _create_snapshot(client: AdminClient, query: FormFields, form: FormFields) -> str:
-    AdminDirectory(client, query.text("volume"), query.raw("path")).run(lambda at: at.create(form.text("name").encode()))
+    AdminDirectory(client, query.text("volume"), query.raw("path")).run(
+        lambda directory: directory.create(form.text("name").encode())
+    )
     return f"The snapshot {form.text('name')} of {_directory(query)} is created."
 
 
 def _delete_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> str:
-    AdminDirectory(client, query.text("volume"), query.raw("path")).run(lambda at: at.delete(query.raw("snapshot")))
+    AdminDirectory(client, query.text("volume"), query.raw("path")).run(
+        lambda directory: directory.delete(query.raw("snapshot"))
+    )
     return f"The snapshot {_snapshot(query)} is deleted."
 
 
 def _restore_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> str:
-    done = json.loads(client.restore_snapshot(query.text("volume"), query.raw("path"), query.raw("snapshot")))
-    undo = f" The snapshot {done['undo']} has the state before." if done["undo"] else ""
-    warnings = "".join(f" Warning: {line}." for line in done["warnings"])
-    return f"{done['restored']:,} restored and {done['removed']:,} removed.{undo}{warnings}"
+    report = json.loads(client.restore_snapshot(query.text("volume"), query.raw("path"), query.raw("snapshot")))
+    undo = f" The snapshot {report['undo']} holds the previous state." if report["undo"] else ""
+    warnings = "".join(f" Warning: {line}." for line in report["warnings"])
+    return f"{report['restored']:,} restored and {report['removed']:,} removed.{undo}{warnings}"
 
 
 def _snapshot(query: FormFields) -> str:
@@ -117,12 +121,12 @@ def _removed_name(query: FormFields) -> str:
 
 
 class Action(NamedTuple):
-    title: str  # also of its button
+    title: str  # also the label of its button
     question: Callable[[FormFields], str]
     effect: str
     run: Callable[[AdminClient, FormFields, FormFields], str]  # returns what was done; raises ClientError
     back: Callable[[FormFields], str]  # the page that shows its effect
-    roles: tuple[Role, ...] = ()  # to whom pages offer it, besides administrators
+    roles: tuple[Role, ...] = ()  # the roles that are offered this action, besides administrators
     inputs: tuple[tuple[str, str], ...] = ()  # names and labels
 
 
@@ -138,7 +142,7 @@ ACTIONS: Final = {
     "transfer": Action(
         "Make leader",
         lambda query: f"Make {query.text('node')} the leader{_of_group(query)}?",
-        "Mounts wait for a moment while they reconnect. The figures on activity start anew.",
+        "Mounts wait for a moment while they reconnect. The activity statistics are reset.",
         _transfer,
         lambda _: "/nodes",
     ),
@@ -154,7 +158,7 @@ ACTIONS: Final = {
     "restore": Action(
         "Restore",
         lambda query: f"Restore {_removed_name(query)} in volume {query.text('volume')}?",
-        "It returns to its former place, a directory with everything that was removed from it. Nothing is replaced.",
+        "It returns to its original path. A directory is restored with its removed contents. Nothing is replaced.",
         _restore,
         lambda query: url("/trash", volume=query.text("volume")),
     ),
@@ -170,7 +174,7 @@ ACTIONS: Final = {
     "delete-snapshot": Action(
         "Delete snapshot",
         lambda query: f"Delete the snapshot {_snapshot(query)}?",
-        "The data that only it keeps is lost for good.",
+        "Data that exists only in this snapshot is lost permanently.",
         _delete_snapshot,
         _snapshots_page,
         (Role.MOUNT,),

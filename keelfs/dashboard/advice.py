@@ -1,4 +1,4 @@
-"""Puts a cluster's health into one sentence, and says what to do. Commands in a text stand between backticks."""
+"""Summarizes a cluster's health in one sentence, with advice. Commands in the texts are enclosed in backticks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keelfs.admin.node.group_activity import MOVE
 from keelfs.admin.node.health import judge, summary
 from keelfs.admin.node.problems import Level
 
-#: The causes of hints that only give advice: nothing fails, and nothing will.
+#: The causes of hints that are purely advisory, and indicate no present or future failure.
 HARMLESS: Final = frozenset(
     {"contended-directory", "recall-slow", "mount-cpu-bound", "much-old-data", "other-version", "statistics-off", MOVE}
 )
@@ -26,12 +26,14 @@ class HealthSummary(NamedTuple):
 
 
 def health(view: ClusterView) -> HealthSummary:
-    """Put the verdict into words."""
+    """Summarize the health verdict for a view of the cluster."""
     verdict = judge(view)
     problems = verdict.problems
     if not problems:
         return HealthSummary(Level.OK.value, f"The cluster is healthy: {_standing(view, verdict.may_lose)}.", "Nothing to do.")
-    first, advice, further = problems[0].text, sentence(problems[0].advice), tuple(map(str, problems[1:]))
+    first = problems[0].text
+    advice = sentence(problems[0].advice)
+    further = tuple(map(str, problems[1:]))
     if view.others and not verdict.serves:
         return HealthSummary(verdict.level.value, f"Only {summary(view)}. {first}.", advice, further)
     if verdict.level is Level.UNKNOWN:
@@ -48,11 +50,11 @@ def health(view: ClusterView) -> HealthSummary:
 def overall(
     servers: HealthSummary, problems: Sequence[str], unread: Mapping[str, str], *, has_hints: bool = False
 ) -> HealthSummary:
-    """Add what else needs attention to the summary. The level stays that of the verdict.
+    """Add warnings from other sources to the servers' health summary, without changing its level.
 
-    `problems`: of all sources but the servers' own health, as sentences, the worst first. `unread`: sources, and why.
+    `problems` are those warnings as sentences, the worst first. `unread` maps each source that could not be read to the reason.
     """
-    gaps = tuple(f"The dashboard could not read {source}. {sentence(why)}" for source, why in unread.items())
+    gaps = tuple(f"The dashboard could not read {source}. {sentence(reason)}" for source, reason in unread.items())
     if servers.level != Level.OK.value:
         return servers._replace(further=(*servers.further, *problems, *gaps))
     if problems:
@@ -64,13 +66,14 @@ def overall(
     return servers._replace(advice="Nothing is urgent. See the hints below.") if has_hints else servers
 
 
-def silence(why: str) -> HealthSummary:
+def silence(reason: str) -> HealthSummary:
+    """Return the summary for a cluster in which no node is reachable."""
     advice = "Check that the servers run, and that the dashboard can reach them."
-    return HealthSummary(judge(cluster_view.silence(())).level.value, "No node of the cluster answers.", advice, (why,))
+    return HealthSummary(judge(cluster_view.silence(())).level.value, "No node of the cluster answers.", advice, (reason,))
 
 
 def sentence(text: str) -> str:
-    """An error message as a sentence, without the name of the errno. A client's name keeps its spelling."""
+    """Format an error message as a sentence, without "(EACCES)". A leading client name is not capitalized."""
     text = text.removesuffix(" (EACCES)").rstrip(".")
     return f"{text}." if re.match(r"\S+ has no grant", text) else f"{text[:1].upper()}{text[1:]}."
 

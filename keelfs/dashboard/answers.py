@@ -1,9 +1,9 @@
-"""Asks the cluster for visitors, at a bounded rate however many pages they load.
+"""Queries the cluster on behalf of visitors, at a bounded rate however many pages they load.
 
-- An answer is kept for a moment, for the same login only. All requests that want it meanwhile share one call.
-- Questions that scan something may take about a quarter of the time, the others have a fixed rate. Names take turns.
-- Questions that read a whole tree have their own threads, and their answers are kept for long.
-- If the cluster is slow or silent, a page gets the last answer and its age. A refusal removes that answer.
+- An answer is cached briefly, separately for each login. Concurrent requests for it share one call.
+- Questions that scan may take about a quarter of the time, and the others have a fixed rate. Visitors take turns.
+- Questions that read a whole tree have their own threads, and their answers are cached much longer.
+- If the cluster is slow or unreachable, a page gets the last answer and its age. A refusal discards that answer.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 FRESH_S: Final = 2.0
-STALE_S: Final = 10.0  # after an answer has ceased to be fresh
+STALE_S: Final = 10.0  # how long an expired answer is still served without being marked as stale
 CALL_COST_S: Final = 0.05
-SCAN_COST: Final = 4  # times its duration
+SCAN_COST: Final = 4  # a scan is charged this multiple of its duration
 BURST_S: Final = 20.0
-PENDING_MAX: Final = 32  # for each name
-_SCAN_FRESH: Final = 20  # times its duration, so that an open page takes little of the leader's time
+PENDING_MAX: Final = 32  # calls per visitor name
+_SCAN_FRESH: Final = 20  # a scan is cached for this multiple of its duration, which limits the load on the leader
 _WORK_MAX_S: Final = 0.5  # scans are bounded, so one that takes longer has waited for a busy leader
 _FRESH_MAX_S: Final = 30.0
 TREE_FRESH_S: Final = 900.0
 _WAIT_S: Final = 15.0
 _WAIT_WITH_ANSWER_S: Final = 0.7
-_KEPT_MAX: Final = 512
+_ENTRIES_MAX: Final = 512
 _THREADS: Final = 8
 
 
@@ -51,15 +51,15 @@ class Question(Generic[T_co]):
 
     ask: Callable[..., T_co | Gathered[T_co]]
     scans: bool = False  # its cost grows with the sessions, files or changes
-    perishes: bool = False  # an old answer would mislead
+    perishes: bool = False  # never serve a stale answer, because it would mislead
     reads_tree: bool = False  # it may take minutes
 
 
 class CachedAnswer(NamedTuple, Generic[T]):
     value: T
     at_s: float
-    stale: str = ""  # why there is no newer one
-    missing: tuple[str, ...] = ()  # about the Raft groups whose part it lacks
+    stale: str = ""  # why the answer could not be refreshed; empty if it is current
+    missing: tuple[str, ...] = ()  # notes about the Raft groups that are missing from the answer
 
 
 def is_refusal(error: ClientError) -> bool:
@@ -67,12 +67,12 @@ def is_refusal(error: ClientError) -> bool:
     return error.errno == errno.EACCES
 
 
-def is_silence(error: ClientError) -> bool:
+def is_unreachable(error: ClientError) -> bool:
     return error.exit_code == ExitCode.UNAVAILABLE or (error.exit_code == ExitCode.DENIED and not error.errno)
 
 
 class CostLimiter:
-    """Spreads costs over time, after a burst."""
+    """A rate limiter for costs in seconds, which allows a burst of `BURST_S`."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -86,7 +86,7 @@ class CostLimiter:
 
 
 @dataclass(slots=True)
-class _Kept:
+class _CacheEntry:
     answer: CachedAnswer[Any] | None = None
     error: ClientError | None = None  # of the last call
     fresh_until_s: float = 0.0
@@ -95,66 +95,70 @@ class _Kept:
 
 
 class AnswerCache:
-    """Caches the answers to questions, on one event loop. `clock`: seconds, never running backwards."""
+    """Caches the answers to questions, on one event loop. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._kept: BoundedMap[Hashable, _Kept] = BoundedMap(_KEPT_MAX)
-        self._paces = {scans: CostLimiter(clock) for scans in (False, True)}
+        self._entries: BoundedMap[Hashable, _CacheEntry] = BoundedMap(_ENTRIES_MAX)
+        self._limiters = {scans: CostLimiter(clock) for scans in (False, True)}
         self._turns: defaultdict[Hashable, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
-        self._calls = BackgroundTasks(awaited=True)  # they outlast their requests, and their entries in `_kept`
+        self._calls = BackgroundTasks(awaited=True)  # calls can outlive their requests and their cache entries
         self._pending: Counter[str] = Counter()
         self._threads: dict[Hashable, ThreadPoolExecutor] = defaultdict(lambda: ThreadPoolExecutor(_THREADS, "ask"))
 
     def expire(self) -> None:
         """Drop all answers after an action, so that the next page shows its effect."""
-        self._kept.clear()
+        self._entries.clear()
 
-    async def get(self, line: VisitorAccess, question: Question[T], *arguments: Hashable) -> CachedAnswer[T]:
-        """The cached answer to a question, which is asked again if that is due. Raises ClientError."""
-        kept = self._entry((line, question, arguments))
-        if kept.call is None and self._clock() >= kept.fresh_until_s and self._pending[line.name] < PENDING_MAX:
-            self._pending[line.name] += 1
-            kept.call = self._calls.start(self._refresh(kept, line, question, arguments))
-        if (call := kept.call) is not None:
-            has_answer = kept.error is not None or self._clock() < kept.stale_from_s
+    async def get(self, access: VisitorAccess, question: Question[T], *arguments: Hashable) -> CachedAnswer[T]:
+        """Return the cached answer to a question, after refreshing it if it has expired. Raises ClientError."""
+        entry = self._entry((access, question, arguments))
+        if entry.call is None and self._clock() >= entry.fresh_until_s and self._pending[access.name] < PENDING_MAX:
+            self._pending[access.name] += 1
+            entry.call = self._calls.start(self._refresh(entry, access, question, arguments))
+        if (call := entry.call) is not None:
+            has_answer = entry.error is not None or self._clock() < entry.stale_from_s
             if (await asyncio.wait([call], timeout=_WAIT_WITH_ANSWER_S if has_answer else _WAIT_S))[0]:
-                call.result()  # a defect surfaces here
-        if kept.answer is not None and kept.error is None and self._clock() < kept.stale_from_s:
-            return kept.answer
-        error = kept.error or ClientError("the cluster or the dashboard is busy", exit_code=ExitCode.UNAVAILABLE)
-        if kept.answer is None or question.perishes:
+                call.result()  # re-raise unexpected exceptions
+        if entry.answer is not None and entry.error is None and self._clock() < entry.stale_from_s:
+            return entry.answer
+        error = entry.error or ClientError("the cluster or the dashboard is busy", exit_code=ExitCode.UNAVAILABLE)
+        if entry.answer is None or question.perishes:
             raise ClientError(str(error), exit_code=error.exit_code, errno=error.errno)
-        return kept.answer._replace(stale=str(error))
+        return entry.answer._replace(stale=str(error))
 
-    def _entry(self, key: Hashable) -> _Kept:
-        self._kept.put(key, kept := self._kept.get(key) or _Kept())
-        return kept
+    def _entry(self, key: Hashable) -> _CacheEntry:
+        entry = self._entries.get(key) or _CacheEntry()
+        self._entries.put(key, entry)
+        return entry
 
     async def _refresh(
-        self, kept: _Kept, line: VisitorAccess, question: Question[Any], arguments: tuple[Hashable, ...]
+        self, entry: _CacheEntry, access: VisitorAccess, question: Question[Any], arguments: tuple[Hashable, ...]
     ) -> None:
-        lane, fresh_s = (question.scans, question.reads_tree), TREE_FRESH_S if question.reads_tree else FRESH_S
-        pace, threads = self._paces[question.scans], self._threads[lane]
+        lane = question.scans, question.reads_tree
+        fresh_s = TREE_FRESH_S if question.reads_tree else FRESH_S
+        limiter, threads = self._limiters[question.scans], self._threads[lane]
         try:
-            async with self._turns[line.name, lane]:
-                await asyncio.sleep(pace.charge(CALL_COST_S))
+            async with self._turns[access.name, lane]:
+                await asyncio.sleep(limiter.charge(CALL_COST_S))
                 began_s = self._clock()
                 try:
-                    value = await asyncio.get_running_loop().run_in_executor(threads, question.ask, line, *arguments)
+                    value = await asyncio.get_running_loop().run_in_executor(threads, question.ask, access, *arguments)
                 finally:
                     if question.scans:
                         took_s = self._clock() - began_s
-                        pace.charge(SCAN_COST * min(took_s, _WORK_MAX_S))
+                        limiter.charge(SCAN_COST * min(took_s, _WORK_MAX_S))
                         fresh_s = min(max(fresh_s, _SCAN_FRESH * took_s), _FRESH_MAX_S)
         except ClientError as error:
-            kept.answer, kept.error = kept.answer if is_silence(error) else None, error
-            kept.fresh_until_s = self._clock() + FRESH_S
+            if not is_unreachable(error):
+                entry.answer = None
+            entry.error = error
+            entry.fresh_until_s = self._clock() + FRESH_S
         else:
-            found = value if isinstance(value, Gathered) else Gathered(value, {})
-            kept.answer, kept.error = CachedAnswer(found.value, self._clock(), missing=tuple(found.notes())), None
-            kept.fresh_until_s = self._clock() + fresh_s
-            kept.stale_from_s = kept.fresh_until_s + STALE_S
+            gathered = value if isinstance(value, Gathered) else Gathered(value, {})
+            entry.answer, entry.error = CachedAnswer(gathered.value, self._clock(), missing=tuple(gathered.notes())), None
+            entry.fresh_until_s = self._clock() + fresh_s
+            entry.stale_from_s = entry.fresh_until_s + STALE_S
         finally:
-            kept.call = None
-            self._pending[line.name] -= 1
+            entry.call = None
+            self._pending[access.name] -= 1

@@ -1,4 +1,4 @@
-"""The dashboard as a web application: routes, logins, and the defences against other sites.
+"""The dashboard as a web application: routes, logins, and the defenses against cross-site attacks.
 
 - The Host header must name this machine, because another site could point its own name here (DNS rebinding).
 - A POST must come from the dashboard's own origin, and carry the login's form key.
@@ -30,7 +30,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.dashboard import actions, pages, questions, rendering
-from keelfs.dashboard.answers import AnswerCache, is_refusal, is_silence
+from keelfs.dashboard.answers import AnswerCache, is_refusal, is_unreachable
 from keelfs.dashboard.clients import VisitorAccess
 from keelfs.dashboard.logins import Logins
 from keelfs.dashboard.visit import FormFields, Visit, url
@@ -89,11 +89,11 @@ class Dashboard:
         self._options = options
         self._answers = AnswerCache(time.monotonic)
         self._templates = rendering.environment()
-        self._acting: set[str] = set()  # names
+        self._acting: set[str] = set()  # the names of visitors with an action in progress
         self._actors = ThreadPoolExecutor(_ACTIONS_AT_ONCE, "act")
         routes: list[tuple[str, str, Handler]] = [
-            *((page.path, "GET", partial(self._visited, partial(self._page, page))) for page in pages.PAGES),
-            *((f"/{name}", "GET POST", partial(self._visited, partial(self._action, name))) for name in actions.ACTIONS),
+            *((page.path, "GET", partial(self._authenticated, partial(self._page, page))) for page in pages.PAGES),
+            *((f"/{name}", "GET POST", partial(self._authenticated, partial(self._action, name))) for name in actions.ACTIONS),
             *((f"/static/{name}", "GET", partial(_static, _read(name), kind)) for name, kind in _STATIC.items()),
             ("/login", "GET POST", self._log_in),
             ("/logout", "POST", self._log_out),
@@ -108,10 +108,10 @@ class Dashboard:
     async def _guarded(self, handler: Handler, request: Request) -> Response:
         response: Response
         if not self._is_own_host(request.headers.get("host", "").lower()):
-            why = (
+            message = (
                 "This is not a name of the dashboard's machine. Use its IP address, or start the dashboard with --host NAME.\n"
             )
-            response = PlainTextResponse(why, HTTPStatus.MISDIRECTED_REQUEST)
+            response = PlainTextResponse(message, HTTPStatus.MISDIRECTED_REQUEST)
         elif request.method == "POST" and not _is_own_origin(request):
             response = PlainTextResponse("This form was sent by another site.\n", HTTPStatus.FORBIDDEN)
         else:
@@ -123,21 +123,21 @@ class Dashboard:
         return response
 
     def _is_own_host(self, host: str) -> bool:
-        if (found := _HOST.fullmatch(host)) is None:
+        if (match := _HOST.fullmatch(host)) is None:
             return False
         with contextlib.suppress(ValueError):
-            return bool(ipaddress.ip_address(found[1] or found[2]))
-        return self._options.https or found[2] in ("localhost", *self._options.hosts)
+            return bool(ipaddress.ip_address(match[1] or match[2]))
+        return self._options.https or match[2] in ("localhost", *self._options.hosts)
 
-    async def _visited(self, handler: Callable[[Request, Visit], Awaitable[Response]], request: Request) -> Response:
+    async def _authenticated(self, handler: Callable[[Request, Visit], Awaitable[Response]], request: Request) -> Response:
         """Pass a request on if its visitor is logged in, and still has a grant."""
         login = self.logins.find(request.cookies.get(_cookie_name(request), ""))
         if login is None:
-            wanted = f"{request.url.path}?{request.scope['query_string'].decode('latin-1')}".rstrip("?")
-            return _redirect(url("/login", next=wanted if wanted != "/" else ""))
+            next_page = f"{request.url.path}?{request.scope['query_string'].decode('latin-1')}".rstrip("?")
+            return _redirect(url("/login", next=next_page if next_page != "/" else ""))
         visit = self._visit(request, login)
         try:
-            await self._learn_grants(visit)
+            await self._load_grants(visit)
         except ClientError as error:
             if is_refusal(error):
                 self.logins.remove(login)
@@ -148,13 +148,15 @@ class Dashboard:
             return self._problem(request, visit, error)
 
     def _visit(self, request: Request, login: Login) -> Visit:
-        line = VisitorAccess(self._clients, login.name, login.token, request.client.host if request.client is not None else "")
+        access = VisitorAccess(
+            self._clients, login.name, login.token, request.client.host if request.client is not None else ""
+        )
         may_act = self._options.allow_actions and not login.looks_only
         query = FormFields(request.scope["query_string"])
-        return Visit(login, line, self._answers, query, may_act=may_act, kubernetes=self._options.kubernetes)
+        return Visit(login, access, self._answers, query, may_act=may_act, kubernetes=self._options.kubernetes)
 
-    async def _learn_grants(self, visit: Visit) -> None:
-        visit.login.grants = (await self._answers.get(visit.line, questions.GRANTS)).value
+    async def _load_grants(self, visit: Visit) -> None:
+        visit.login.grants = (await self._answers.get(visit.access, questions.GRANTS)).value
 
     # --- pages and actions ---
 
@@ -166,31 +168,31 @@ class Dashboard:
         )
 
     async def _action(self, name: str, request: Request, visit: Visit) -> Response:
-        action, who = actions.ACTIONS[name], visit.login.name
+        action, visitor = actions.ACTIONS[name], visit.login.name
         if not visit.may_act:
             command = "token login" if self._options.allow_actions else "cluster dashboard"
             raise _forbidden(f"this is a read-only view; actions need `keelfs {command} --allow-actions`")
-        shown = {"title": action.title, "action": action, "done": "", "error": None, "typed": FormFields(b"")}
+        context = {"title": action.title, "action": action, "done": "", "error": None, "typed": FormFields(b"")}
         if request.method != "POST":
-            return self._render(request, visit, "action", shown)
-        shown["typed"] = form = await _signed_form(request, visit.login)
-        if who in self._acting:
+            return self._render(request, visit, "action", context)
+        context["typed"] = form = await _signed_form(request, visit.login)
+        if visitor in self._acting:
             raise ClientError("your last action is still running; try again when it has finished")
 
         def run() -> str:
-            with visit.line.client(patient=True) as client:
+            with visit.access.client(patient=True) as client:
                 return action.run(client, visit.query, form)
 
-        self._acting.add(who)
+        self._acting.add(visitor)
         try:
-            shown["done"] = await asyncio.get_running_loop().run_in_executor(self._actors, run)
+            context["done"] = await asyncio.get_running_loop().run_in_executor(self._actors, run)
         except ClientError as error:
-            return self._render(request, visit, "action", shown | {"error": error}, _status(error))
+            return self._render(request, visit, "action", context | {"error": error}, _status(error))
         finally:
-            self._acting.remove(who)
-            self._answers.expire()  # an action that failed may have done a part
-        _log.info("action", action=name, visitor=who, address=visit.line.address)
-        return self._render(request, visit, "action", shown)
+            self._acting.remove(visitor)
+            self._answers.expire()  # even a failed action may have had a partial effect
+        _log.info("action", action=name, visitor=visitor, address=visit.access.address)
+        return self._render(request, visit, "action", context)
 
     async def _not_found(self, request: Request) -> Response:
         raise ClientError("there is no such page", exit_code=ExitCode.NO_VOLUME)
@@ -199,8 +201,8 @@ class Dashboard:
 
     async def _log_in(self, request: Request) -> Response:
         query = FormFields(request.scope["query_string"])
-        wanted = query.text("next", TOKEN_BYTES_MAX)
-        response = _redirect(wanted if _OWN_PAGE.fullmatch(wanted) else "/")
+        next_page = query.text("next", TOKEN_BYTES_MAX)
+        response = _redirect(next_page if _OWN_PAGE.fullmatch(next_page) else "/")
         try:
             if request.method == "POST":
                 token = (await _form(request)).text("token", _FORM_BYTES_MAX)
@@ -212,11 +214,11 @@ class Dashboard:
                 return self._login_form(request, None)
             login = self.logins.verify(token)
             visit = self._visit(request, login)
-            await self._learn_grants(visit)
+            await self._load_grants(visit)
         except ClientError as error:
             return self._login_form(request, error)
         self.logins.add(login)
-        _log.info("login", visitor=login.name, address=visit.line.address)
+        _log.info("login", visitor=login.name, address=visit.access.address)
         secure = self._options.https or request.headers.get("origin", "").startswith("https:")
         response.set_cookie(_cookie_name(request), login.key, httponly=True, samesite="lax", secure=secure)
         return response
@@ -230,22 +232,22 @@ class Dashboard:
         return response
 
     def _login_form(self, request: Request, error: ClientError | None) -> Response:
-        shown = {"title": "Log in", "error": error, "next": FormFields(request.scope["query_string"]).raw("next")}
-        return self._render(request, None, "login", shown, HTTPStatus.OK if error is None else HTTPStatus.FORBIDDEN)
+        context = {"title": "Log in", "error": error, "next": FormFields(request.scope["query_string"]).raw("next")}
+        return self._render(request, None, "login", context, HTTPStatus.OK if error is None else HTTPStatus.FORBIDDEN)
 
     # --- responses ---
 
     def _problem(self, request: Request, visit: Visit | None, error: ClientError) -> Response:
         status, page = _status(error), _page_of(request)
         live = visit is not None and page is not None and status is HTTPStatus.SERVICE_UNAVAILABLE
-        shown = {"title": page.title if page is not None else status.phrase, "error": error, "status": status, "live": live}
-        return self._render(request, visit, "problem", shown, status)
+        context = {"title": page.title if page is not None else status.phrase, "error": error, "status": status, "live": live}
+        return self._render(request, visit, "problem", context, status)
 
     def _render(
-        self, request: Request, visit: Visit | None, template: str, shown: dict[str, Any], status: HTTPStatus = HTTPStatus.OK
+        self, request: Request, visit: Visit | None, template: str, context: dict[str, Any], status: HTTPStatus = HTTPStatus.OK
     ) -> Response:
         page, used = _page_of(request), visit.used if visit is not None else []
-        oldest = min([one for one in used if one.stale] or used, key=lambda one: one.at_s, default=None)
+        oldest = min([answer for answer in used if answer.stale] or used, key=lambda answer: answer.at_s, default=None)
         frame = {
             "visit": visit,
             "menu": pages.menu(visit) if visit is not None else [],
@@ -256,7 +258,7 @@ class Dashboard:
             "as_of_s": time.time() - (time.monotonic() - oldest.at_s if oldest is not None else 0),
             "live": False,
         }
-        return HTMLResponse(self._templates.get_template(f"{template}.html").render(frame | shown), status)
+        return HTMLResponse(self._templates.get_template(f"{template}.html").render(frame | context), status)
 
 
 def _page_of(request: Request) -> pages.WebPage | None:
@@ -264,15 +266,15 @@ def _page_of(request: Request) -> pages.WebPage | None:
 
 
 def _status(error: ClientError) -> HTTPStatus:
-    return HTTPStatus.SERVICE_UNAVAILABLE if is_silence(error) else _STATUSES.get(error.exit_code, HTTPStatus.CONFLICT)
+    return HTTPStatus.SERVICE_UNAVAILABLE if is_unreachable(error) else _STATUSES.get(error.exit_code, HTTPStatus.CONFLICT)
 
 
-def _forbidden(why: str) -> ClientError:
-    return ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)
+def _forbidden(message: str) -> ClientError:
+    return ClientError(message, exit_code=ExitCode.DENIED, errno=errno.EACCES)
 
 
-def _redirect(to: str) -> Response:
-    return RedirectResponse(to, HTTPStatus.SEE_OTHER)
+def _redirect(location: str) -> Response:
+    return RedirectResponse(location, HTTPStatus.SEE_OTHER)
 
 
 def _cookie_name(request: Request) -> str:

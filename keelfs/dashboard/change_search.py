@@ -1,7 +1,7 @@
 """Searches the changelog backwards, for a bounded time.
 
-The changelog can be read only forwards, and an entry holds one change or thousands. So the search reads windows of entries,
-from the newest on. It widens them while they are cheap, and abandons one that is too expensive for a narrower one.
+The changelog can be read only forwards, and an entry holds anything from one change to thousands. So the search reads windows
+of entries, the newest first. It widens the window while reads are fast, and retries a slow read with a narrower window.
 """
 
 from __future__ import annotations
@@ -32,32 +32,34 @@ class FoundChanges(NamedTuple):
     older: Position | None  # where to continue; None: the search has reached the oldest record
 
 
-def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float]) -> FoundChanges:
+def search(client: AdminClient, query: ChangeQuery, clock: Callable[[], float]) -> FoundChanges:
     """Search the changelog backwards for matching changes, for a limited time. Raises ClientError."""
-    kept, ends_s = client.changelog_stat(wanted.volume), clock() + SEARCH_S
-    before = wanted.before or Position(kept.last)
-    start = end = min(before.index if before.item else before.index - 1, kept.last)
-    oldest, width, words = max(kept.first, 1), _FIRST_WIDTH, wanted.text.lower().split()
-    found: list[changelog_pb2.Change] = []
-    while end >= oldest and len(found) <= SHOWN_MAX and (clock() < ends_s or end == start):
+    retained, deadline_s = client.changelog_stat(query.volume), clock() + SEARCH_S
+    before = query.before or Position(retained.last)
+    start = end = min(before.index if before.item else before.index - 1, retained.last)
+    oldest, width, words = max(retained.first, 1), _FIRST_WIDTH, query.text.lower().split()
+    matches: list[changelog_pb2.Change] = []
+    while end >= oldest and len(matches) <= SHOWN_MAX and (clock() < deadline_s or end == start):
         after = max(end - width, oldest - 1)
         request = changelog_pb2.WatchRequest(
-            volume=wanted.volume, raw_path=wanted.path, effective_only=True, once=True, after=after, until=end
+            volume=query.volume, raw_path=query.path, effective_only=True, once=True, after=after, until=end
         )
         window: list[changelog_pb2.Change] = []
-        pieces = client.watch(request)
-        next(pieces)  # only the position; the round trip says nothing about the window's cost
+        batches = client.watch(request)
+        next(batches)  # the first message has only the position; do not count its round trip as the window's cost
         began_s = clock()
-        for told in pieces:
-            window += [one for one in told.changes if (one.index, one.item) < before and _matches(one, words)]
-            if width > 1 and told.index < end and clock() > began_s + _WINDOW_S:
+        for batch in batches:
+            window += [change for change in batch.changes if (change.index, change.item) < before and _matches(change, words)]
+            if width > 1 and batch.index < end and clock() > began_s + _WINDOW_S:
                 width = max(width // _GROWTH**2, 1)
                 break
         else:
-            found += reversed(window)
-            end, width = after, width * _GROWTH if clock() < began_s + _WINDOW_S / _GROWTH else width
-    changes = list(map(Change.of, found[:SHOWN_MAX]))
-    if len(found) > SHOWN_MAX:
+            matches += reversed(window)
+            end = after
+            if clock() < began_s + _WINDOW_S / _GROWTH:
+                width *= _GROWTH
+    changes = list(map(Change.of, matches[:SHOWN_MAX]))
+    if len(matches) > SHOWN_MAX:
         return FoundChanges(changes, changes[-1].position)
     return FoundChanges(changes, Position(end + 1, 0) if end >= oldest else None)
 

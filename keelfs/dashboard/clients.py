@@ -22,13 +22,13 @@ _IDLE_MAX: Final = 4  # for each set of addresses
 
 
 class Clients:
-    """A pool, because a TLS handshake costs a node more than most calls. Any thread may use it."""
+    """A thread-safe pool of admin clients. They are reused because a TLS handshake costs a node more than most calls."""
 
     def __init__(self, addresses: Sequence[str], tls: ClientTlsFiles | None, *, insecure: bool) -> None:
         self.addresses = tuple(addresses)
         self.tls: Final = tls
         self.groups: Sequence[admin_pb2.RaftGroup] = ()  # as last found; none in a cluster with one Raft group
-        self.is_stopping = False  # long calls should end
+        self.is_stopping = False  # tells long calls to stop
         self._groups_until_s = 0.0
         self._insecure = insecure
         self._idle: dict[tuple[str, ...], list[AdminClient]] = {}
@@ -38,39 +38,39 @@ class Clients:
         self.is_stopping = True
 
     def learn(self, members: Sequence[str]) -> None:
-        """Ask these nodes first, in this order. So the dashboard outlives the nodes that it was started with."""
+        """Move these nodes to the front of the address list, so that the dashboard survives the loss of its initial nodes."""
         with self._lock:
             before, self.addresses = self.addresses, tuple(dict.fromkeys((*members, *self.addresses)))
             for client in self._idle.pop(before, ()) if before != self.addresses else ():
                 client.close()
 
     def find_groups(self, connect: all_groups.Connect) -> Sequence[admin_pb2.RaftGroup]:
-        """Return `groups`, after asking again if they are old."""
+        """Return `groups`, and refresh them first if they are outdated."""
         is_old = time.monotonic() >= self._groups_until_s
         if is_old and self.groups:  # if the first group hangs, only this caller waits for it
             self._groups_until_s = time.monotonic() + _GROUPS_S
-        if is_old and (found := all_groups.find(self.addresses, connect, self.groups)) is not None:
-            self.groups, self._groups_until_s = found, time.monotonic() + _GROUPS_S
+        if is_old and (groups := all_groups.find(self.addresses, connect, self.groups)) is not None:
+            self.groups, self._groups_until_s = groups, time.monotonic() + _GROUPS_S
         return self.groups
 
-    def _anywhere(self) -> tuple[str, ...]:
+    def _all_addresses(self) -> tuple[str, ...]:
         """The admin addresses of all Raft groups. Each node knows the grants, and refers a call to its volume's group."""
-        return tuple(dict.fromkeys((*self.addresses, *(at for one in self.groups for at in one.admin))))
+        return tuple(dict.fromkeys((*self.addresses, *(address for group in self.groups for address in group.admin))))
 
     def patient(self) -> AdminClient:
-        """A new client, for an action."""
-        return AdminClient(self._anywhere(), tls=self.tls, insecure=self._insecure)
+        """Return a new, unpooled client with the default timeouts, for an action."""
+        return AdminClient(self._all_addresses(), tls=self.tls, insecure=self._insecure)
 
     @contextlib.contextmanager
     def borrowed(self, nodes: Sequence[str]) -> Iterator[AdminClient]:
-        """A client of one node, or of several; none = of the cluster."""
-        is_one = isinstance(nodes, str) and bool(nodes)
-        addresses = (str(nodes),) if is_one else tuple(nodes) or self._anywhere()
+        """Borrow a pooled client for one address or several. If `nodes` is empty, the client may use any node."""
+        is_single_node = isinstance(nodes, str) and bool(nodes)
+        addresses = (str(nodes),) if is_single_node else tuple(nodes) or self._all_addresses()
         with self._lock:
             idle = self._idle.setdefault(addresses, [])
             client = idle.pop() if idle else None
         client = client or AdminClient(
-            addresses, DEADLINE_S if is_one else _TIMEOUT_S, tls=self.tls, insecure=self._insecure, hurried=True
+            addresses, DEADLINE_S if is_single_node else _TIMEOUT_S, tls=self.tls, insecure=self._insecure, hurried=True
         )
         try:
             yield client
@@ -84,7 +84,7 @@ class Clients:
 
 @dataclass(frozen=True, slots=True)
 class VisitorAccess:
-    """The cluster, as one visitor reaches it."""
+    """One visitor's access to the cluster."""
 
     clients: Clients
     name: str

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-_ASPECT: Final = 2.4  # the treemap's width by its height, on a laptop
+_ASPECT: Final = 2.4  # the treemap's aspect ratio on a laptop screen
 
 
 class Box(NamedTuple):
@@ -17,10 +17,10 @@ class Box(NamedTuple):
 
 
 def treemap(weights: Sequence[int]) -> list[Box]:
-    """A box for each weight, with an area in proportion. The weights are positive, the largest first.
+    """Return a box for each weight, with a proportional area. The weights must be positive and sorted in descending order.
 
-    This is the squarified layout (Bruls, Huizing and van Wijk): a row along the shorter side of the free space takes boxes
-    while that makes its most oblong box more square.
+    This is the squarified layout (Bruls, Huizing and van Wijk): boxes are added to a row along the shorter side of the free
+    space for as long as that improves the row's worst aspect ratio.
     """
     total = sum(weights)
     areas = [weight * _ASPECT / total for weight in weights]
@@ -30,7 +30,7 @@ def treemap(weights: Sequence[int]) -> list[Box]:
         is_column = _ASPECT - x > 1 - y
         side = max(min(_ASPECT - x, 1 - y), 1e-9)
         count = 1
-        while count < len(areas) and _oblong(areas[: count + 1], side) <= _oblong(areas[:count], side):
+        while count < len(areas) and _worst_aspect_ratio(areas[: count + 1], side) <= _worst_aspect_ratio(areas[:count], side):
             count += 1
         row, areas = areas[:count], areas[count:]
         depth, along = sum(row) / side, 0.0
@@ -42,7 +42,7 @@ def treemap(weights: Sequence[int]) -> list[Box]:
     return [Box(100 * box.x / _ASPECT, 100 * box.y, 100 * box.width / _ASPECT, 100 * box.height) for box in boxes]
 
 
-def _oblong(row: Sequence[float], side: float) -> float:
+def _worst_aspect_ratio(row: Sequence[float], side: float) -> float:
     square = (sum(row) / side) ** 2
     return max(max(row) / square, square / min(row))
 
@@ -67,7 +67,7 @@ def chart(
 ) -> Chart:
     """Draw lines through (time, value) pairs, oldest first. They break between pairs that are more than `gap_s` apart.
 
-    `unit`: 1024 for bytes, 1000 for counts. `ends_s`: the times at the left and the right edge.
+    `unit` is 1024 for bytes and 1000 for counts. `ends_s` holds the times at the left and the right edge.
     """
     highest = max((value for samples in series for _, value in samples), default=0)
     scale = 1
@@ -77,8 +77,8 @@ def chart(
     lines: list[Polyline] = []
     for number, samples in enumerate(series):
         runs: list[list[tuple[float, float]]] = []
-        for at, (time_s, value) in enumerate(samples):
-            if not at or time_s - samples[at - 1][0] > gap_s:
+        for index, (time_s, value) in enumerate(samples):
+            if not index or time_s - samples[index - 1][0] > gap_s:
                 runs.append([])
             runs[-1].append((round(100 * (time_s - ends_s[0]) / max(ends_s[1] - ends_s[0], 1), 2), 100 - 100 * value / top))
         # The first point is repeated, so that a single one is drawn as a dot.

@@ -1,4 +1,4 @@
-"""What the dashboard knows of Kubernetes. It does not come from the KeelFS servers, so the role is checked here."""
+"""The dashboard's Kubernetes data. It does not come from the KeelFS servers, so the visitor's role is checked here."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ if TYPE_CHECKING:
 
 ROWS_SHOWN: Final = 50
 _PAGE_MAX: Final = 1_000_000
-#: A write fails before the last byte is used, so a limit counts as reached with less free space than this, and than 1%.
+#: A write fails before the last byte is used, so a limit counts as reached once the free space is below both this and 1%.
 _FREE_BYTES_MIN: Final = 64 << 20
-_MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*( of claim \S+)?")  # how the leader begins a hint about one
-_PATIENCE_S: Final = 0.7  # of the other pages, which must not wait for a slow Kubernetes
-_LIMITS_S: Final = 3.0  # the page must also work while the servers are away
+_MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*( of claim \S+)?")  # the start of a hint about a mount
+_OTHER_PAGES_TIMEOUT_S: Final = 0.7  # other pages must not wait for a slow Kubernetes
+_LIMITS_S: Final = 3.0  # the page must also work while the servers are down
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
-    """For the other pages: the problems in Kubernetes, and its names for what the servers report. Empty without access.
+class KubernetesInfo:
+    """What other pages show of Kubernetes: its problems, and its names for the objects that the servers report.
 
-    `unread`: the sources that could not be read, and why.
+    It is empty if the visitor has no access. `unread` maps each source that could not be read to the reason.
     """
 
     survey: Survey | None = None
@@ -46,12 +46,15 @@ class Known:
     def findings(self) -> list[ProblemGroup]:
         return self.survey.findings("") if self.survey else []
 
-    def claim(self, about: pb.Directory | pb.Hint) -> Row[Any] | None:
-        """The claim with this mark in this KeelFS volume. A copy in another volume has the same mark."""
-        return self.survey.claims_by_mark.get((about.volume, about.persistent_volume)) if self.survey else None
+    def claim(self, subject: pb.Directory | pb.Hint) -> Row[Any] | None:
+        """Return the claim that a directory or hint refers to.
+
+        The KeelFS volume is part of the key, because a copy in another volume has the same mark.
+        """
+        return self.survey.claims_by_mark.get((subject.volume, subject.persistent_volume)) if self.survey else None
 
     def sized_claim(self, volume: str, path: bytes) -> Row[Any] | None:
-        """The claim whose size is this directory's quota. A static volume's size is no quota."""
+        """The claim whose size is this directory's quota. A static volume's size is not a quota."""
         row = self.survey.claims_by_place.get((volume, _plain(path))) if self.survey and path else None
         return row if row and row.volume and row.volume.mark == row.volume.name != row.volume.handle else None
 
@@ -60,31 +63,34 @@ class Known:
         row = self.survey.mounts_by_name.get(host) if self.survey else None
         return row.label if row else ""
 
-    def hints(self, given: Iterable[pb.Hint]) -> list[pb.Hint]:
-        """The hints with claims named, also where the servers know none. Hints that a finding repeats are left out."""
-        told = []
-        for hint in given:
+    def hints(self, hints: Iterable[pb.Hint]) -> list[pb.Hint]:
+        """Return copies of the hints that name claims instead of PersistentVolumes and mount pods.
+
+        Hints that duplicate a finding are omitted.
+        """
+        labeled = []
+        for hint in hints:
             text, claim = hint.text, self.claim(hint)
             if claim and hint.cause == "quota-nearly-full" and not self.unread:
                 continue
             if claim:
                 text = text.replace(f"PersistentVolume {hint.persistent_volume}", f"claim {claim.label}")
-            if (named := _MOUNT.match(text)) and (label := self.mount(named[1])):
-                text = f"The mount of {label}{text[named.end() :]}"
-            told.append(copy.copy(hint))
-            told[-1].text = text
-        return told
+            if (match := _MOUNT.match(text)) and (label := self.mount(match[1])):
+                text = f"The mount of {label}{text[match.end() :]}"
+            labeled.append(copy.copy(hint))
+            labeled[-1].text = text
+        return labeled
 
 
-async def known(visit: Visit) -> Known:
-    """What is known about Kubernetes, if the visitor may see it. Raises nothing."""
+async def known(visit: Visit) -> KubernetesInfo:
+    """Return the Kubernetes information that the visitor may see. Errors are reported in its `unread`, not raised."""
     if visit.kubernetes is None or not visit.has([Role.OPERATOR]):
-        return Known()
+        return KubernetesInfo()
     try:
-        await visit.kubernetes.wake(_PATIENCE_S)
-        return Known(*await _survey(visit, visit.kubernetes))
+        await visit.kubernetes.wake(_OTHER_PAGES_TIMEOUT_S)
+        return KubernetesInfo(*await _survey(visit, visit.kubernetes))
     except ClientError as error:
-        return Known(None, {"Kubernetes": str(error)})
+        return KubernetesInfo(None, {"Kubernetes": str(error)})
 
 
 async def kubernetes(visit: Visit) -> dict[str, Any]:
@@ -92,8 +98,8 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
     if observer is None:
         raise ClientError("this page needs `keelfs cluster dashboard --kubernetes`", exit_code=ExitCode.NO_VOLUME)
     if not visit.has([Role.OPERATOR]):
-        why = "this page shows the pods of all namespaces, so it needs the role operator"
-        raise ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)
+        message = "this page shows the pods of all namespaces, so it needs the role operator"
+        raise ClientError(message, exit_code=ExitCode.DENIED, errno=errno.EACCES)
     await observer.wake()
     survey, unread = await _survey(visit, observer)
     filters = query.text("namespace"), query.text("search").lower(), query.text("problem")
@@ -128,14 +134,16 @@ async def _survey(visit: Visit, observer: KubernetesObserver) -> tuple[Survey, d
     return observer.survey(frozenset(map(limit_of, limits))), unread
 
 
-def limit_of(told: pb.Limit) -> Limit:
+def limit_of(limit: pb.Limit) -> Limit:
     """Convert a nearly full limit, without its figures, so that a survey stays valid while they change."""
-    lacks_bytes = told.bytes_max > 0 and told.bytes_max - told.bytes <= min(_FREE_BYTES_MIN, told.bytes_max // 100)
-    lacks_inodes = 0 < told.inodes_max <= told.inodes
-    shares = [used / most if most else 0 for used, most in ((told.bytes, told.bytes_max), (told.inodes, told.inodes_max))]
+    lacks_bytes = limit.bytes_max > 0 and limit.bytes_max - limit.bytes <= min(_FREE_BYTES_MIN, limit.bytes_max // 100)
+    lacks_inodes = 0 < limit.inodes_max <= limit.inodes
+    shares = [
+        used / maximum if maximum else 0 for used, maximum in ((limit.bytes, limit.bytes_max), (limit.inodes, limit.inodes_max))
+    ]
     unit = "bytes" if lacks_bytes or shares[0] >= shares[1] else "inodes"
     return Limit(
-        told.volume, _plain(told.path) if told.path else None, told.persistent_volume, unit, lacks_bytes or lacks_inodes
+        limit.volume, _plain(limit.path) if limit.path else None, limit.persistent_volume, unit, lacks_bytes or lacks_inodes
     )
 
 

@@ -1,4 +1,4 @@
-"""Who is logged in. A browser's cookie is a random key; the visitor's token stays in this process."""
+"""The dashboard's logins. A browser's cookie is a random key; the visitor's token stays in this process."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ PER_NAME_MAX: Final = 32
 
 
 def sign_login(files: ClientTlsFiles | None, now_s: float, ttl: str = TTL, *, actions: bool) -> str:
-    """A token for the owner of a client certificate. Raises ClientError."""
+    """Sign a login token with a client certificate's key. Raises ClientError."""
     if files is None or files.cert is None or files.key is None:
-        why = "a token is signed with a client's key; give --tls-ca, --tls-cert and --tls-key"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = "a token is signed with a client's key; give --tls-ca, --tls-cert and --tls-key"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     ttl_s = math.ceil(parse_duration(ttl))
     try:
         return tokens.create_login(now_s, ttl_s, load_certificates(files.cert), read_file(files.key), actions=actions)
@@ -48,31 +48,34 @@ class Login:
     token: str = field(default="", repr=False)
     expires_s: float = math.inf
     looks_only: bool = False
-    grants: tuple[Grant, ...] = ()  # as last heard. They decide what a page offers; the servers decide what it gets
+    grants: tuple[Grant, ...] = ()  # cached, and used only to decide what pages offer; the servers enforce access
     key: str = field(default_factory=secrets.token_urlsafe, repr=False)  # in the cookie
     form_key: str = field(default_factory=secrets.token_urlsafe, repr=False)  # in each form, against forged requests
 
 
 class Logins:
-    """The current logins. `files`: the dashboard's own; None if the cluster has no TLS. `clock`: seconds since the epoch."""
+    """The current logins.
+
+    `files` are the dashboard's own TLS files, or None if the cluster has no TLS. `clock` returns seconds since the epoch.
+    """
 
     def __init__(self, files: ClientTlsFiles | None, clock: Callable[[], float]) -> None:
         self._files = files
         self._clock = clock
         self._by_key: dict[str, Login] = {}
         self._links: dict[str, tuple[str, float]] = {}  # code -> token, and when the link expires
-        self._everybody = Login() if files is None else None
+        self._anonymous = Login() if files is None else None
 
     def find(self, key: str) -> Login | None:
-        login = self._everybody or self._by_key.get(key)
+        login = self._anonymous or self._by_key.get(key)
         return login if login is not None and self._clock() < login.expires_s else None
 
     def verify(self, token: str) -> Login:
-        """Check a token against the CA, so that strangers cause no work for the cluster. Raises ClientError."""
+        """Check a token against the CA, so that invalid tokens cause no work for the cluster. Raises ClientError."""
         token = "".join(token.split())  # terminals wrap lines
         try:
             trusted = load_certificates(Path(self._files.ca)) if self._files is not None else []
-            authorities = frozenset(one.public_bytes(Encoding.DER) for one in trusted)
+            authorities = frozenset(certificate.public_bytes(Encoding.DER) for certificate in trusted)
             holder = tokens.verify_login(token if token.isprintable() else "", authorities, "", self._clock())
         except (CertificateError, Denied) as error:
             raise ClientError(str(error), exit_code=ExitCode.DENIED) from error
@@ -80,21 +83,21 @@ class Logins:
 
     def add(self, login: Login) -> None:
         """Store a login, and drop the expired ones. A name with too many logins loses its oldest."""
-        live = [one for one in (*self._by_key.values(), login) if self._clock() < one.expires_s]
-        surplus = [one.key for one in live if one.name == login.name][:-PER_NAME_MAX]
-        self._by_key = {one.key: one for one in live if one.key not in surplus}
+        live = [entry for entry in (*self._by_key.values(), login) if self._clock() < entry.expires_s]
+        surplus = [entry.key for entry in live if entry.name == login.name][:-PER_NAME_MAX]
+        self._by_key = {entry.key: entry for entry in live if entry.key not in surplus}
 
     def remove(self, login: Login) -> None:
         self._by_key.pop(login.key, None)
 
     def offer(self, token: str) -> str:
-        """The code of a link that logs in with this token."""
+        """Create a single-use login link for a token, and return the link's code."""
         code = secrets.token_urlsafe()
         self._links[code] = token, self._clock() + LINK_S
         return code
 
     def redeem(self, code: str) -> str:
-        """The token of a link, once. Raises ClientError."""
+        """Return the token of a login link, and invalidate the link. Raises ClientError if it is used or expired."""
         token, expires_s = self._links.pop(code, ("", 0.0))
         if self._clock() >= expires_s:
             raise ClientError("this link has been used or has expired; log in with a token", exit_code=ExitCode.DENIED)

@@ -1,4 +1,4 @@
-"""Everything that pages ask the cluster. Each answer has a bounded size."""
+"""All queries that pages send to the cluster. Each answer has a bounded size."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ QUOTAS_MAX: Final = 2000
 
 
 def _of_cluster(call: Callable[Concatenate[AdminClient, ...], T], *, scans: bool = False) -> Question[T]:
-    def ask(line: VisitorAccess, *arguments: object) -> T:
-        with line.client() as client:
+    def ask(access: VisitorAccess, *arguments: object) -> T:
+        with access.client() as client:
             return call(client, *arguments)
 
     return Question(ask, scans)
@@ -39,37 +39,37 @@ def _of_groups(
     *,
     scans: bool = False,
 ) -> Question[T]:
-    """A question that `of_one` asks a cluster with one Raft group, and `of_all` a cluster with several."""
+    """Build a question that calls `of_one` if the cluster has one Raft group, and `of_all` if it has several."""
 
-    def ask(line: VisitorAccess, *arguments: object) -> T | Gathered[T]:
-        if groups := line.clients.find_groups(line.client):
-            return of_all(Leaders(groups, line.client), *arguments)
-        with line.client() as client:
+    def ask(access: VisitorAccess, *arguments: object) -> T | Gathered[T]:
+        if groups := access.clients.find_groups(access.client):
+            return of_all(Leaders(groups, access.client), *arguments)
+        with access.client() as client:
             return of_one(client, *arguments)
 
     return Question(ask, scans)
 
 
-def _health(line: VisitorAccess) -> cluster_view.ClusterView:
+def _health(access: VisitorAccess) -> cluster_view.ClusterView:
     refusals: list[ClientError] = []
 
     @contextlib.contextmanager
     def connect(node: str) -> Iterator[AdminClient]:
         try:
-            with line.client(node) as client:
+            with access.client(node) as client:
                 yield client
         except ClientError as error:
             refusals.extend(filter(is_refusal, [error]))
             raise
 
     try:
-        view = cluster_view.look_at_groups(line.clients.addresses, connect, line.clients.groups)
+        view = cluster_view.look_at_groups(access.clients.addresses, connect, access.clients.groups)
     except ClientError:
-        if refusals:  # the error of `look` has no errno, so it would count as silence
+        if refusals:  # the original error has no errno, so the cluster would count as unreachable
             raise refusals[0] from None
         raise
     if len(view.nodes) > 1:
-        line.clients.learn(view.leader_first)
+        access.clients.learn(view.leader_first)
     return view
 
 
@@ -77,24 +77,24 @@ def _grants(client: AdminClient) -> tuple[grant.Grant, ...]:
     return tuple(map(grant.decode, client.own_grants()))
 
 
-def _mounts(asked: AdminClient | Leaders, volume: str, search: str, sort: str, offset: int, limit: int) -> Any:
-    return asked.mounts(activity_pb2.MountsRequest(volume=volume, search=search, sort=sort, offset=offset, limit=limit))
+def _mounts(client: AdminClient | Leaders, volume: str, search: str, sort: str, offset: int, limit: int) -> Any:
+    return client.mounts(activity_pb2.MountsRequest(volume=volume, search=search, sort=sort, offset=offset, limit=limit))
 
 
-def _mount(asked: AdminClient | Leaders, session: int) -> Any:
-    return asked.mounts(activity_pb2.MountsRequest(session=session))
+def _mount(client: AdminClient | Leaders, session: int) -> Any:
+    return client.mounts(activity_pb2.MountsRequest(session=session))
 
 
 def _worst_mirror(leaders: Leaders) -> Gathered[changelog_pb2.MirrorStatusReply]:
     """The status of the Raft group whose mirroring is worst. Each group follows its source by itself."""
-    found = leaders.ask(AdminClient.mirror_status)
-    worst = max(found.value.values(), key=lambda one: (len(list(mirror_health.at_mirror(one))), one.lag_ms))
-    return Gathered(worst, found.missing)
+    gathered = leaders.ask(AdminClient.mirror_status)
+    worst = max(gathered.value.values(), key=lambda status: (len(list(mirror_health.at_mirror(status))), status.lag_ms))
+    return Gathered(worst, gathered.missing)
 
 
 def _mirrors(leaders: Leaders) -> Gathered[list[changelog_pb2.KnownMirror]]:
-    found = leaders.ask(AdminClient.mirrors)
-    return Gathered([one for known in found.value.values() for one in known], found.missing)
+    gathered = leaders.ask(AdminClient.mirrors)
+    return Gathered([mirror for mirrors in gathered.value.values() for mirror in mirrors], gathered.missing)
 
 
 def _quotas(client: AdminClient, volume: str) -> list[admin_pb2.Quota]:
@@ -105,8 +105,8 @@ def _space(client: AdminClient, volume: str, path: bytes) -> admin_pb2.SummaryRe
     return client.summary(volume, path=path, ino=0, depth=1, entries=TILES_MAX)
 
 
-def _changes(client: AdminClient, wanted: change_search.ChangeQuery) -> change_search.FoundChanges:
-    return change_search.search(client, wanted, time.monotonic)
+def _changes(client: AdminClient, query: change_search.ChangeQuery) -> change_search.FoundChanges:
+    return change_search.search(client, query, time.monotonic)
 
 
 HEALTH: Final = Question(_health, perishes=True)
@@ -123,8 +123,8 @@ MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_groups(_mounts, _mounts,
 VOLUME_MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_cluster(_mounts, scans=True)
 QUOTAS: Final = _of_cluster(_quotas, scans=True)
 SPACE: Final = _of_cluster(_space, scans=True)
-USAGE: Final = Question(usage.scanned, perishes=True, reads_tree=True)
+USAGE: Final = Question(usage.scan_usage, perishes=True, reads_tree=True)
 TRASH: Final = _of_cluster(AdminClient.recent_trash, scans=True)
-SNAPSHOTS: Final = _of_cluster(snapshots.listed, scans=True)
-DIFFERENCES: Final = _of_cluster(snapshots.compared, scans=True)
+SNAPSHOTS: Final = _of_cluster(snapshots.list_snapshots, scans=True)
+DIFFERENCES: Final = _of_cluster(snapshots.diff_snapshots, scans=True)
 CHANGES: Final = _of_cluster(_changes, scans=True)

@@ -37,7 +37,7 @@ def _breakable(path: object) -> Markup:
 def _prose(text: str) -> Markup:
     """Render text as HTML, with the commands between backticks as code."""
     parts = plain(text).split("`")
-    return Markup().join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in enumerate(parts))
+    return Markup().join(Markup("<code>{}</code>").format(part) if index % 2 else part for index, part in enumerate(parts))
 
 
 _FILTERS: Final[dict[str, Callable[..., object]]] = {
@@ -61,7 +61,7 @@ _FILTERS: Final[dict[str, Callable[..., object]]] = {
 
 
 def environment() -> jinja2.Environment:
-    made = jinja2.Environment(
+    env = jinja2.Environment(
         loader=jinja2.PackageLoader("keelfs.dashboard"),
         autoescape=True,
         finalize=_text,
@@ -70,7 +70,7 @@ def environment() -> jinja2.Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    made.filters.update(_FILTERS)
-    made.tests["failed"] = lambda value: isinstance(value, ClientError)
-    made.globals.update(url=url, place=place_text, version=__version__, NOTHING=NOTHING, TABLES=TABLES, NEARLY_FULL=NEARLY_FULL)
-    return made
+    env.filters.update(_FILTERS)
+    env.tests["failed"] = lambda value: isinstance(value, ClientError)
+    env.globals.update(url=url, place=place_text, version=__version__, NOTHING=NOTHING, TABLES=TABLES, NEARLY_FULL=NEARLY_FULL)
+    return env

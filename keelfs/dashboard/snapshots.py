@@ -29,18 +29,20 @@ class SnapshotList(NamedTuple):
 
 
 class AdminDirectory:
-    """Implements `SnapshotRequests`, and blocks. `reads`: how many it may make. Everything raises ClientError."""
+    """A blocking implementation of `SnapshotRequests` that makes at most `reads` reads. Methods raise ClientError."""
 
     def __init__(self, client: AdminClient, volume: str, path: bytes, reads: int = sys.maxsize) -> None:
         self._client, self._volume, self._path, self._reads = client, volume, path, reads
         try:
-            found = client.read_snapshots(volume, path)
+            reply = client.read_snapshots(volume, path)
         except ClientError as error:
             if error.errno != errno.ENOENT:
                 raise
-            why = f"there is no directory {volume}:/{os.fsdecode(path.strip(b'/'))}; for a removed one, use `keelfs snapshot`"
-            raise ClientError(why, exit_code=error.exit_code) from error
-        self.root, self.overdue = found.ino, found.overdue
+            message = (
+                f"there is no directory {volume}:/{os.fsdecode(path.strip(b'/'))}; for a removed one, use `keelfs snapshot`"
+            )
+            raise ClientError(message, exit_code=error.exit_code) from error
+        self.root, self.overdue = reply.ino, reply.overdue
 
     def run(self, work: Callable[[Snapshots], Coroutine[Any, Any, T]]) -> T:
         try:
@@ -60,11 +62,15 @@ class AdminDirectory:
         return pb.Response.FromString(self._client.change_snapshots(self._volume, self._path, request.SerializeToString()))
 
 
-def listed(client: AdminClient, volume: str, path: bytes) -> SnapshotList:
+def list_snapshots(client: AdminClient, volume: str, path: bytes) -> SnapshotList:
     directory = AdminDirectory(client, volume, path)
-    return SnapshotList(directory.run(lambda at: at.all(_COUNTS)), directory.run(Snapshots.schedule), directory.overdue)
+    return SnapshotList(
+        directory.run(lambda snapshots: snapshots.all(_COUNTS)), directory.run(Snapshots.schedule), directory.overdue
+    )
 
 
-def compared(client: AdminClient, volume: str, path: bytes, old: bytes, new: bytes) -> list[snapshot_diff.DiffEntry]:
-    """The differences between two snapshots of a directory. An empty `new` stands for now."""
-    return AdminDirectory(client, volume, path, _DIFF_READS).run(lambda at: snapshot_diff.diff(at, old, new or None))
+def diff_snapshots(client: AdminClient, volume: str, path: bytes, old: bytes, new: bytes) -> list[snapshot_diff.DiffEntry]:
+    """Return the differences between two snapshots of a directory. An empty `new` means the current state."""
+    return AdminDirectory(client, volume, path, _DIFF_READS).run(
+        lambda snapshots: snapshot_diff.diff(snapshots, old, new or None)
+    )

@@ -22,17 +22,17 @@ class UsageCharts(NamedTuple):
     at_s: float
 
 
-def scanned(line: VisitorAccess, volume: str, path: bytes) -> UsageCharts:
-    """Sum up a tree, which may take minutes. Raises ClientError."""
+def scan_usage(access: VisitorAccess, volume: str, path: bytes) -> UsageCharts:
+    """Compute a tree's usage by owner and by age, which may take minutes. Raises ClientError."""
     cells, skipped = list[scan_pb2.UsageCell](), 0
-    with line.client(patient=True) as client:
+    with access.client(patient=True) as client:
         for piece in client.scan(scan_pb2.ScanRequest(volume=volume, path=path, usage=scan_pb2.GROUPING_USER)):
-            if line.clients.is_stopping:  # the process cannot end before this thread
+            if access.clients.is_stopping:  # this thread would keep the process from exiting
                 raise ClientError("the dashboard is stopping")
             cells += piece.cells
             skipped += len(piece.skipped)
     owners = usage_rows.rows(cells, UsageBy.USER)[:OWNERS_SHOWN]
-    shown = {row.id for row in owners}
-    if rest := [cell for cell in cells if int(cell.name) not in shown]:
+    shown_ids = {row.id for row in owners}
+    if rest := [cell for cell in cells if int(cell.name) not in shown_ids]:
         owners.append(usage_rows.total(rest, "All others"))
     return UsageCharts(usage_rows.total(cells), owners, usage_rows.rows(cells, UsageBy.AGE), skipped, time.time())

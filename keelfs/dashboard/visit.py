@@ -26,14 +26,14 @@ _PATH_MAX: Final = 4096
 _DIGITS_MAX: Final = 20
 
 
-def url(where: str, /, **parameters: object) -> str:
-    """A link without the empty parameters. Bytes keep their value."""
+def url(page_path: str, /, **parameters: object) -> str:
+    """Build a link, and omit empty parameters. Bytes values are percent-encoded without loss."""
     query = urlencode({name: value for name, value in parameters.items() if value}, safe="/", errors="surrogateescape")
-    return f"{where}?{query}" if query else where
+    return f"{page_path}?{query}" if query else page_path
 
 
 class FormFields:
-    """The fields of a query or a form. Every value is cut to a bounded size."""
+    """The fields of a query or a form. Every value is truncated to a bounded size."""
 
     def __init__(self, encoded: bytes) -> None:
         pairs = parse_qsl(encoded.decode("latin-1"), encoding="latin-1")
@@ -42,8 +42,8 @@ class FormFields:
     def raw(self, name: str) -> bytes:
         return self.given.get(name, b"")[:_PATH_MAX]
 
-    def text(self, name: str, most: int = _TEXT_MAX) -> str:
-        return self.given.get(name, b"").decode("utf-8", "replace").strip()[:most]
+    def text(self, name: str, max_length: int = _TEXT_MAX) -> str:
+        return self.given.get(name, b"").decode("utf-8", "replace").strip()[:max_length]
 
     def numbers(self, name: str) -> tuple[int, ...]:
         """Parse a field of numbers that are separated by dots. Raises ClientError."""
@@ -57,12 +57,16 @@ class FormFields:
 
 
 class Visit:
-    """One request for a page. `may_act`: the dashboard and the login both allow actions. `kubernetes`: None without access."""
+    """One request for a page.
+
+    `may_act` is true if both the dashboard and the login allow actions. `kubernetes` is None if the dashboard has no access to
+    Kubernetes.
+    """
 
     def __init__(
         self,
         login: Login,
-        line: VisitorAccess,
+        access: VisitorAccess,
         answers: AnswerCache,
         query: FormFields,
         *,
@@ -71,7 +75,7 @@ class Visit:
     ) -> None:
         self.kubernetes: Final = kubernetes
         self.login: Final = login
-        self.line: Final = line
+        self.access: Final = access
         self.query: Final = query
         self.may_act: Final = may_act
         self.used: Final[list[CachedAnswer[Any]]] = []
@@ -79,7 +83,7 @@ class Visit:
 
     async def ask(self, question: Question[T], *arguments: Hashable) -> T:
         """The answer to a question, perhaps from the cache. Raises ClientError."""
-        answer = await self._answers.get(self.line, question, *arguments)
+        answer = await self._answers.get(self.access, question, *arguments)
         self.used.append(answer)
         return answer.value
 
@@ -93,31 +97,36 @@ class Visit:
     @property
     def missing(self) -> list[str]:
         """One note for each Raft group whose part of the page is missing."""
-        return list({note.partition(":")[0]: note for one in self.used for note in one.missing}.values())
+        return list({note.partition(":")[0]: note for answer in self.used for note in answer.missing}.values())
 
     def has(self, roles: Collection[Role]) -> bool:
         """Whether the visitor is an administrator, or has one of these roles."""
-        return any(one.role is Role.ADMIN or one.role in roles for one in self.login.grants)
+        return any(grant.role is Role.ADMIN or grant.role in roles for grant in self.login.grants)
 
-    def again(self, where: str, /, **changed: object) -> str:
-        """A link with this request's parameters, some of them changed."""
-        return url(where, **(self.query.given | changed))
+    def again(self, page_path: str, /, **changed: object) -> str:
+        """Build a link with this request's parameters, overridden by `changed`."""
+        return url(page_path, **(self.query.given | changed))
 
     async def volumes(self) -> list[str]:
-        """The volumes that the visitor can choose, largest first. Empty for a tenant of all volumes, who may not list them."""
+        """Return the names of the volumes that the visitor can select. Operators and mirrors get the largest first.
+
+        A tenant with a grant for all volumes gets an empty list, because tenants may not list volumes.
+        """
         if self.has([Role.OPERATOR, Role.MIRROR]):
-            found = sorted(await self.ask(questions.VOLUMES), key=lambda one: -one.bytes_used)
-            return [one.name for one in found if not one.destroyed]
-        names = {one.volume for one in self.login.grants}
+            volumes = sorted(await self.ask(questions.VOLUMES), key=lambda volume: -volume.bytes_used)
+            return [volume.name for volume in volumes if not volume.destroyed]
+        names = {grant.volume for grant in self.login.grants}
         return [] if ALL_VOLUMES in names else sorted(names)
 
     def tops(self, volume: str) -> list[bytes]:
         """The directories of a volume that the visitor's grants name."""
-        own = [one.path for one in self.login.grants if one.role is Role.MOUNT and one.volume in (volume, ALL_VOLUMES)]
-        return [b""] if self.has(()) or not own else sorted(own)
+        paths = [
+            grant.path for grant in self.login.grants if grant.role is Role.MOUNT and grant.volume in (volume, ALL_VOLUMES)
+        ]
+        return [b""] if self.has(()) or not paths else sorted(paths)
 
     def path(self, volume: str) -> bytes:
-        """The directory that the request names, or else the visitor's first one. Without a slash at either end."""
+        """Return the requested directory, or else the visitor's first granted directory, without a slash at either end."""
         return b"/".join(components(self.query.raw("path"))) or self.tops(volume)[0]
 
 

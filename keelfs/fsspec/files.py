@@ -34,7 +34,7 @@ class UnnamedFile:
 
     file: AsyncFile
     volume: AsyncVolume
-    path: str  # that it will have
+    path: str  # its path once it is published
     replace: bool
     origins: tuple[Origin, ...] = ()
 
@@ -52,10 +52,12 @@ class UnnamedFile:
 
     async def _protect(self, client: Client) -> None:
         paths = PathResolver(client)
-        place, old = await paths.place(self.path), await names.found(paths, self.path) if self.replace else None
+        place = await paths.place(self.path)
+        old = await names.found(paths, self.path) if self.replace else None
         origins = self.origins
         if old is not None and place.attr is not None and old.ino != place.attr.ino:
-            # A symbolic link is replaced. Its target only limits access, because whoever made the link chose it.
+            # A symbolic link is being replaced. The link's creator chose its target, so the target's permissions may restrict
+            # access but never widen it.
             origins += (Origin(await Protector(paths).permissions(old), [], True, []),)
             old = None
         await Protector(paths).protect_file(self.file.ino, place.parent, os.fsencode(self.path), old, origins)
@@ -68,7 +70,10 @@ class UnnamedFile:
 
 
 class KeelReader(io.BufferedReader):
-    """A file to read, without fsspec's caches: the client reads ahead and caches by itself. `size`: when it was opened."""
+    """A file open for reading. `size` is its size in bytes when it was opened.
+
+    It does not use fsspec's caches, because the client does its own read-ahead and caching.
+    """
 
     raw: RawFile
 
@@ -100,7 +105,7 @@ class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no 
     """A reader for `blockcache::`, which replaces `cache` with a sparse local file and a set of the blocks in it."""
 
     def __init__(self, reader: KeelReader, block_size: int | None, size: int | None) -> None:
-        """`size`: that of the local file, if there is one."""
+        """Wrap a reader. `size` is the size of the local cache file, if there is one."""
         self._reader = reader
         super().__init__(
             reader.fs, reader.path, "rb", block_size, cache_type="none", size=reader.size if size is None else size
@@ -113,9 +118,12 @@ class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no 
         return data
 
     def read(self, length: int | None = -1) -> bytes:
-        """Read, and correct fsspec's list of cached blocks: it counts failed ones, for which later reads would get zeros."""
-        left = max(self.size - self.loc, 0)
-        length = left if length is None or length < 0 else min(length, left)
+        """Read, and remove blocks that were not fetched from fsspec's set of cached blocks.
+
+        fsspec marks a block as cached even if its fetch fails, so later reads would return zeros.
+        """
+        remaining = max(self.size - self.loc, 0)
+        length = remaining if length is None or length < 0 else min(length, remaining)
         blocks = getattr(self.cache, "blocks", None)
         if blocks is None:
             return cast("bytes", super().read(length))
@@ -138,7 +146,10 @@ class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no 
 
 class _RawDraft(RawFile):
     def close(self) -> None:
-        """Store the data, so that a commit has only names to give. The handle stays open, or the file would end."""
+        """Flush the data to the store, so that a commit only has to give the file its name.
+
+        The handle stays open, because closing it would delete the unnamed file.
+        """
         if not self.closed:
             io.RawIOBase.close(self)
             if self._inner.is_attached and not self._inner.closed and may_wait():
@@ -146,7 +157,7 @@ class _RawDraft(RawFile):
 
 
 class DeferredWriter(io.BufferedWriter):
-    """A file of a transaction."""
+    """A file that is written in a transaction, and appears when the transaction commits."""
 
     def __init__(self, draft: UnnamedFile) -> None:
         super().__init__(_RawDraft(draft.file, "wb"), BUFFER_BYTES)

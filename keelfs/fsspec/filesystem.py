@@ -51,11 +51,11 @@ if TYPE_CHECKING:
 Info = dict[str, Any]
 Limits = Iterable[int | None] | int | None
 
-_WIDTH: Final = 64  # files or directories that one call works on at a time
+_CONCURRENCY: Final = 64  # files or directories that one call works on at a time
 _TYPES: Final = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "link"}
 _MISSING: Final = (FileNotFoundError, NotADirectoryError)
-_SIMILAR: Final = 0.85  # an unknown option that is this close to one of ours is a typing error
-#: Options of other file systems. If they were ignored, the program would run with other rights than it has asked for.
+_SIMILAR: Final = 0.85  # an unknown option that is this close to one of ours is a typo
+#: Options of other file systems. If they were ignored, the program would run with different rights than it asked for.
 _CREDENTIALS: Final = ("token", "key", "secret")
 _BLOCKCACHE_OMITS_SIZE: Final = tuple(map(int, fsspec_version.split(".")[:2])) < (2025, 5)
 
@@ -75,16 +75,16 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     protocol = "keel"
 
-    def __init__(self, *, asynchronous: bool = False, batch_size: int = _WIDTH, **options: Any) -> None:
+    def __init__(self, *, asynchronous: bool = False, batch_size: int = _CONCURRENCY, **options: Any) -> None:
         """Ignore unknown options, since libraries pass their own. Raises ValueError for a misspelled one."""
         super().__init__(asynchronous=asynchronous, batch_size=batch_size)
-        known = Options.__annotations__.keys()
-        for name in options.keys() - known:
+        option_names = Options.__annotations__.keys()
+        for name in options.keys() - option_names:
             if name in _CREDENTIALS and options[name]:
                 raise ValueError(f"keel:// has no option {name!r}; use token_file, key_file, or the environment for the store")
-            if meant := difflib.get_close_matches(name, known, 1, _SIMILAR):
-                raise ValueError(f"keel:// has no option {name!r}; did you mean {meant[0]}?")
-        self._volumes = volumes_for(cast("Options", {name: options[name] for name in options.keys() & known}))
+            if suggestions := difflib.get_close_matches(name, option_names, 1, _SIMILAR):
+                raise ValueError(f"keel:// has no option {name!r}; did you mean {suggestions[0]}?")
+        self._volumes = volumes_for(cast("Options", {name: options[name] for name in options.keys() & option_names}))
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -122,12 +122,15 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     async def _info(self, path: str, **_: Any) -> Info:
         async with self._at(path) as (volume, inner):
-            found = await volume.lstat(inner)
-            is_link = stat.S_ISLNK(found.st_mode)
-            return _info_of(self._strip_protocol(path), await volume.stat(inner) if is_link else found, is_link)
+            status = await volume.lstat(inner)
+            is_link = stat.S_ISLNK(status.st_mode)
+            return _info_of(self._strip_protocol(path), await volume.stat(inner) if is_link else status, is_link)
 
     async def _type(self, path: str) -> str:
-        """The type at a path, or "". fsspec's own tests would also answer "no" to a refused grant or a lost server."""
+        """Return the type of the entry at a path, or "" if it does not exist.
+
+        Other errors are raised. fsspec's own checks would treat a refused grant or an unreachable server as a missing file.
+        """
         try:
             return str((await self._info(path))["type"])
         except _MISSING:
@@ -158,47 +161,53 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         path = self._strip_protocol(path)
         try:
-            found = await self._entries(path)
+            infos = await self._entries(path)
         except NotADirectoryError:
-            found = [await self._info(path)]
-        return found if detail else [one["name"] for one in found]
+            infos = [await self._info(path)]
+        return infos if detail else [info["name"] for info in infos]
 
     async def _entries(self, path: str, prefix: str = "") -> list[Info]:
-        """List a directory. A link to a file counts as that file; other links have the type `link`, so no search loops."""
+        """List a directory.
+
+        A link to a file is listed as that file. Other links have the type `link`, so that a recursive search cannot loop.
+        """
         async with self._at(path) as (volume, inner):
             entries = await volume.scandir(inner, prefix=prefix)
-            found = [_info_of(f"{path}/{one.name}", one.stat(), one.is_symlink()) for one in entries]
+            infos = [_info_of(f"{path}/{entry.name}", entry.stat(), entry.is_symlink()) for entry in entries]
 
         async def follow(link: Info) -> None:
             with contextlib.suppress(OSError):
                 if (target := await self._info(link["name"]))["type"] == "file":
                     link.update(target)
 
-        await for_each([one for one in found if one["islink"]], follow, _WIDTH)
-        return sorted(found, key=lambda one: one["name"])
+        await for_each([info for info in infos if info["islink"]], follow, _CONCURRENCY)
+        return sorted(infos, key=lambda info: info["name"])
 
     async def _find(
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, prefix: str = "", **_: Any
     ) -> Any:
-        """List a tree's directories in parallel, and raise their errors. `prefix`: of the names in `path`."""
+        """List a tree, reading its directories in parallel and raising their errors.
+
+        `prefix` filters the names directly in `path`.
+        """
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         path, depth = self._strip_protocol(path), 0
-        found: list[Info] = []
+        infos: list[Info] = []
         with contextlib.suppress(*_MISSING):
-            found.append(await self._info(path))
+            infos.append(await self._info(path))
 
         async def add(directory: str) -> None:
             with contextlib.suppress(*_MISSING):  # it was removed meanwhile
-                found.extend(await self._entries(directory, prefix if directory == path else ""))
+                infos.extend(await self._entries(directory, prefix if directory == path else ""))
 
-        listed = 0
-        while listed < len(found) and depth != maxdepth:
-            level = [one["name"] for one in found[listed:] if one["type"] == "directory"]
-            listed, depth = len(found), depth + 1
-            await for_each(level, add, _WIDTH)
-        chosen = {one["name"]: one for one in found if withdirs or one["type"] != "directory"}
-        return dict(sorted(chosen.items())) if detail else sorted(chosen)
+        visited_count = 0
+        while visited_count < len(infos) and depth != maxdepth:
+            level = [info["name"] for info in infos[visited_count:] if info["type"] == "directory"]
+            visited_count, depth = len(infos), depth + 1
+            await for_each(level, add, _CONCURRENCY)
+        by_name = {info["name"]: info for info in infos if withdirs or info["type"] != "directory"}
+        return dict(sorted(by_name.items())) if detail else sorted(by_name)
 
     # patterns
 
@@ -215,10 +224,10 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         top, pattern = await patterns.split(self._names, self._strip_protocol(path))
         if pattern:
             slash, prefix = "/" * stringify_path(path).endswith("/"), re.split(r"[*?[]", pattern)[0]
-            found = await patterns.matches(self._names, top, pattern + slash, maxdepth, **options | {"prefix": prefix})
+            matches = await patterns.matches(self._names, top, pattern + slash, maxdepth, **options | {"prefix": prefix})
         else:
-            found = {top: await self._info(top)} if await self._exists(top) else {}
-        return found if detail else list(found)
+            matches = {top: await self._info(top)} if await self._exists(top) else {}
+        return matches if detail else list(matches)
 
     async def _expand_path(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> list[str]:
         paths = [path] if isinstance(path, (str, os.PathLike)) else list(path)
@@ -249,16 +258,16 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         limits = (side if isinstance(side, Iterable) else [side] * len(paths) for side in (starts, ends))
         ranges = list(zip(self._strip_protocol(paths), *limits, strict=True))
         by_top: dict[Top, list[int]] = defaultdict(list)
-        for at, (path, _start, _end) in enumerate(ranges):
-            by_top[await self._volumes.top(path)].append(at)
-        found: dict[int, bytes | OSError] = {}
-        for top, places in by_top.items():
-            own = [(top.inner(ranges[at][0]), *ranges[at][1:]) for at in places]
-            for at, result in zip(places, await top.volume.read_ranges(own, return_exceptions=True), strict=True):
-                found[at] = with_urls(result, top) if isinstance(result, OSError) else result
+        for index, (path, _start, _end) in enumerate(ranges):
+            by_top[await self._volumes.top(path)].append(index)
+        results: dict[int, bytes | OSError] = {}
+        for top, indexes in by_top.items():
+            volume_ranges = [(top.inner(ranges[index][0]), *ranges[index][1:]) for index in indexes]
+            for index, result in zip(indexes, await top.volume.read_ranges(volume_ranges, return_exceptions=True), strict=True):
+                results[index] = with_urls(result, top) if isinstance(result, OSError) else result
                 if isinstance(result, OSError) and on_error != "return":
                     raise result
-        return [found[at] for at in range(len(ranges))]
+        return [results[index] for index in range(len(ranges))]
 
     async def _get_file(self, rpath: str, lpath: Any, callback: Callback = DEFAULT_CALLBACK, **_: Any) -> None:
         if not isfilelike(lpath) and await self._isdir(rpath):
@@ -274,7 +283,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     # open files
 
     async def open_async(self, path: str, mode: str = "rb", **_: Any) -> AsyncFile:
-        """A binary file with `async` methods. A transaction does not defer it."""
+        """Open a binary file with `async` methods. Its writes are not deferred by a transaction."""
         async with self._at(path, changes=mode != "rb") as (volume, inner):
             try:
                 file = await volume.open(inner, mode)
@@ -289,7 +298,8 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **options: Any) -> IO[bytes]:
         if mode == "rb":
             reader = runner().call(partial(self._open_reader, path))
-            if options.get("cache_type") == "none" and ("size" in options or _BLOCKCACHE_OMITS_SIZE):  # as `blockcache::` asks
+            # How `blockcache::` opens.
+            if options.get("cache_type") == "none" and ("size" in options or _BLOCKCACHE_OMITS_SIZE):
                 return BlockReader(reader, options.get("block_size"), options.get("size"))
             return reader
         if autocommit:
@@ -319,50 +329,53 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         file.name = self.unstrip_protocol(path)
         return UnnamedFile(file, volume, inner, replace, origins)
 
-    def _running(self) -> Transaction | None:
+    def _current_transaction(self) -> Transaction | None:
         return self.transaction if self._intrans else None
 
-    def _bound(self, options: dict[str, Any]) -> dict[str, Any]:
-        """Add the transaction in which a call begins. The call can outlast it, because fsspec lets it go on after Ctrl-C."""
-        return {"transaction": self._running()} | options
+    def _with_transaction(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Add the current transaction to a call's options.
+
+        The call can outlast the transaction, because fsspec lets it continue after Ctrl-C.
+        """
+        return {"transaction": self._current_transaction()} | options
 
     async def _pipe(self, *arguments: Any, **options: Any) -> Any:
-        return await super()._pipe(*arguments, **self._bound(options))
+        return await super()._pipe(*arguments, **self._with_transaction(options))
 
-    async def _put(self, lpath: Any, rpath: Any, recursive: bool = False, *more: Any, **options: Any) -> Any:
-        options = self._bound(options)
+    async def _put(self, lpath: Any, rpath: Any, recursive: bool = False, *arguments: Any, **options: Any) -> Any:
+        options = self._with_transaction(options)
         paths = await patterns.pairs(patterns.LOCAL, lpath, self._names, rpath, recursive, options.get("maxdepth"))
-        return await super()._put(*paths, recursive, *more, **options)
+        return await super()._put(*paths, recursive, *arguments, **options)
 
-    async def _copy(self, path1: Any, path2: Any, recursive: bool = False, *more: Any, **options: Any) -> Any:
-        options = self._bound(options)
+    async def _copy(self, path1: Any, path2: Any, recursive: bool = False, *arguments: Any, **options: Any) -> Any:
+        options = self._with_transaction(options)
         paths = await patterns.pairs(self._names, path1, self._names, path2, recursive, options.get("maxdepth"))
         if "plan" not in options and (recursive or isinstance(paths[0], list)):
             # fsspec copies all at once, so a file would create its directory with the default permissions.
             plan: list[_Move] = []
-            await super()._copy(*paths, recursive, *more, plan=plan, **options)
+            await super()._copy(*paths, recursive, *arguments, plan=plan, **options)
             for target, source in sorted((pair.target, pair.source) for pair in plan if pair.info["type"] == "directory"):
                 await self._copy_directory(source, target)
             files = [pair for pair in plan if pair.info["type"] != "directory"]
             paths = [pair.source for pair in files], [pair.target for pair in files]
-        return await super()._copy(*paths, recursive, *more, **options) if paths[0] else None
+        return await super()._copy(*paths, recursive, *arguments, **options) if paths[0] else None
 
     async def _origin(self, source: str, target: str) -> Origin:
-        """What protects the source of a copy."""
+        """Return the permissions that protect the source of a copy, relative to its target."""
 
-        async def way(path: str, client: Client) -> tuple[Protector, list[Attr]]:
+        async def resolve(path: str, client: Client) -> tuple[Protector, list[Attr]]:
             with OsErrors(path):
                 return Protector(paths := PathResolver(client)), await paths.way(path)
 
         async with self._at(target, changes=True) as (volume, inner):
-            writer, entered = await volume.run(partial(way, await _nearest_directory(volume, inner)))
+            writer, target_chain = await volume.run(partial(resolve, await _nearest_directory(volume, inner)))
         async with self._at(source) as (volume, inner):
-            reader, left = await volume.run(partial(way, inner))
+            reader, source_chain = await volume.run(partial(resolve, inner))
             with OsErrors(inner):
-                return await volume.run(lambda _: reader.origin(left, entered, writer))
+                return await volume.run(lambda _: reader.origin(source_chain, target_chain, writer))
 
     async def _copy_directory(self, source: str, target: str) -> None:
-        """Create a directory with the permissions of another. One that exists keeps its own."""
+        """Create a directory with the permissions of another. An existing directory keeps its own."""
 
         async def create(client: Client) -> None:
             with OsErrors(inner):
@@ -382,14 +395,14 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _writing(
         self, path: str, mode: str, transaction: Transaction | None, *origins: Origin
     ) -> AsyncIterator[AsyncFile]:
-        """A file that appears whole, after the block or with the transaction."""
+        """Yield a file that appears atomically, when the `with` block exits or when the transaction commits."""
         if mode not in ("create", "overwrite"):
             raise ValueError(f"the mode must be 'create' or 'overwrite', not {mode!r}")
         draft = await self._draft(path, *origins, replace=mode == "overwrite")
         try:
             yield draft.file
             await draft.file.fsync()
-            if transaction not in (None, self._running()):
+            if transaction not in (None, self._current_transaction()):
                 raise OSError(errno.ECANCELED, "The transaction ended before the file was complete", draft.file.name)
         except BaseException:
             draft.discard()
@@ -400,13 +413,13 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             await draft.publish()
 
     async def _pipe_file(self, path: str, value: Buffer, mode: str = "overwrite", **options: Any) -> None:
-        async with self._writing(path, mode, self._bound(options)["transaction"]) as file:
+        async with self._writing(path, mode, self._with_transaction(options)["transaction"]) as file:
             await file.write(value)
 
     async def _put_file(
         self, lpath: str, rpath: str, mode: str = "overwrite", callback: Callback = DEFAULT_CALLBACK, **options: Any
     ) -> None:
-        transaction = self._bound(options)["transaction"]
+        transaction = self._with_transaction(options)["transaction"]
         if await asyncio.to_thread(os.path.isdir, lpath):
             await self._makedirs(rpath, exist_ok=True)
             return
@@ -418,7 +431,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     async def _cp_file(self, path1: str, path2: str, plan: list[_Move] | None = None, **options: Any) -> None:
         """Copy a file or create a directory. With a `plan`, only add the pair to it."""
-        transaction, info = self._bound(options)["transaction"], await self._info(path1)
+        transaction, info = self._with_transaction(options)["transaction"], await self._info(path1)
         if plan is not None:
             plan.append(_Move(info["name"], self._strip_protocol(path2), info))
             return
@@ -466,8 +479,8 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
         """Remove files or trees. With `maxdepth`, directories that have deeper entries stay."""
         levels: dict[int, list[str]] = defaultdict(list)
-        for one in await self._expand_path(path, recursive and maxdepth is not None, maxdepth) if path else ():
-            levels[one.count("/")].append(one)
+        for match in await self._expand_path(path, recursive and maxdepth is not None, maxdepth) if path else ():
+            levels[match.count("/")].append(match)
 
         async def remove(path: str) -> None:
             async with self._at(path, changes=True) as (volume, inner):
@@ -479,15 +492,15 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 elif inner != "/":
                     await volume.rmtree(inner)
                 else:  # the directory of a grant can only be emptied
-                    await for_each([f"{path}/{name}" for name in await volume.listdir()], remove, _WIDTH)
+                    await for_each([f"{path}/{name}" for name in await volume.listdir()], remove, _CONCURRENCY)
 
         for depth in sorted(levels, reverse=True):
-            await for_each(levels[depth], remove, _WIDTH)
+            await for_each(levels[depth], remove, _CONCURRENCY)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
         """Move files. One file or tree within a grant is renamed atomically; anything else is copied and then removed."""
-        is_one = isinstance(path1, str) and isinstance(path2, str) and not path1.endswith("/")
-        if is_one and maxdepth is None and not runner().call(partial(self._is_pattern, path1)):
+        is_single = isinstance(path1, str) and isinstance(path2, str) and not path1.endswith("/")
+        if is_single and maxdepth is None and not runner().call(partial(self._is_pattern, path1)):
             into = path2.endswith("/") or self.isdir(path2)
             target = f"{path2}/{posixpath.basename(path1)}" if into and path1 != path2 else path2
             if runner().call(partial(self._rename, *self._strip_protocol([path1, target]))):
@@ -496,24 +509,26 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             raise ValueError("this move needs a copy, which an abort would lose; move the files outside the transaction")
         if path1 == path2:
             return
-        # fsspec's own move expands `path1` again after the copy, and so removes what it has not copied, or the copies.
+        # fsspec's own move expands `path1` again after the copy, so it may remove files that it has not copied, or even the
+        # copies.
         plan: list[_Move] = []
         self.copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise", plan=plan)
         if not plan:
             raise OSError(errno.EISDIR, "Is a directory; pass recursive=True", path1)
-        _check(plan)
-        self.copy([one.source for one in plan], [one.target for one in plan], on_error="raise")
+        _check_move(plan)
+        self.copy([move.source for move in plan], [move.target for move in plan], on_error="raise")
         runner().call(partial(self._remove_moved, plan, has_all=maxdepth is None))
 
     async def _remove_moved(self, plan: list[_Move], *, has_all: bool) -> None:
         """Remove a move's sources. With `has_all`, a directory that is left non-empty and holds no target is an error."""
-        # The copies become durable first. They may have another connection or volume, so a crash could lose both.
-        for volume in {(await self._volumes.top(one.target, changes=True)).volume for one in plan}:
+        # Make the copies durable first. They may use another connection or volume, so otherwise a crash could lose both a
+        # source and its copy.
+        for volume in {(await self._volumes.top(move.target, changes=True)).volume for move in plan}:
             with OsErrors(volume.url):
                 await volume.run(lambda client: client.files.syncfs())
-        await for_each([one.source for one in plan if one.info["type"] != "directory"], self._rm_file, _WIDTH)
-        directories = {one.source for one in plan if one.info["type"] == "directory"}
-        for target in {one.target for one in plan}:
+        await for_each([move.source for move in plan if move.info["type"] != "directory"], self._rm_file, _CONCURRENCY)
+        directories = {move.source for move in plan if move.info["type"] == "directory"}
+        for target in {move.target for move in plan}:
             while target:
                 directories.discard(target)
                 target = target.rpartition("/")[0]
@@ -528,7 +543,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         async with self._at(path1, changes=True) as (volume, inner):
             if volume is not top.volume:
                 return False
-            await volume.lstat(inner)  # before a directory is created for it
+            await volume.lstat(inner)  # fail before creating the target's directory
             await volume.makedirs(posixpath.dirname(top.inner(path2)), exist_ok=True)
             try:
                 await volume.rename(inner, top.inner(path2))
@@ -540,51 +555,53 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
 
 async def _nearest_directory(volume: AsyncVolume, path: str) -> str:
-    """The nearest directory above a path that exists."""
+    """Return the nearest existing ancestor of a path."""
     directory = posixpath.dirname(path)
     while directory != "/" and not await volume.isdir(directory):
         directory = posixpath.dirname(directory)
     return directory
 
 
-def _check(plan: list[_Move]) -> None:
+def _check_move(plan: list[_Move]) -> None:
     """Raise if a move by copying would lose something."""
-    files = [one for one in plan if one.info["type"] != "directory"]
-    sources, targets = {one.source for one in files}, Counter(one.target for one in files)
-    for one in files:
-        if one.target in sources:
-            raise shutil.SameFileError(f"{one.target} is both a source and a target; move the files one by one")
-        if targets[one.target] > 1:
-            raise OSError(errno.EEXIST, "Several files would get this name; give each its own target", one.target)
-    for one in plan:
-        if one.info["type"] == "directory" and one.info["islink"]:
-            raise OSError(errno.EXDEV, "A link to a directory can only be renamed; move it separately", one.source)
+    files = [move for move in plan if move.info["type"] != "directory"]
+    sources, targets = {move.source for move in files}, Counter(move.target for move in files)
+    for move in files:
+        if move.target in sources:
+            raise shutil.SameFileError(f"{move.target} is both a source and a target; move the files one by one")
+        if targets[move.target] > 1:
+            raise OSError(errno.EEXIST, "Several files would get this name; give each its own target", move.target)
+    for move in plan:
+        if move.info["type"] == "directory" and move.info["islink"]:
+            raise OSError(errno.EXDEV, "A link to a directory can only be renamed; move it separately", move.source)
 
 
-def _info_of(path: str, found: os.stat_result, is_link: bool) -> Info:
+def _info_of(path: str, status: os.stat_result, is_link: bool) -> Info:
     """A file's details for fsspec. Hugging Face datasets keeps its copy for as long as `etag` stays the same."""
     return {
         "name": path,
-        "size": found.st_size,
-        "type": _TYPES.get(stat.S_IFMT(found.st_mode), "other"),
+        "size": status.st_size,
+        "type": _TYPES.get(stat.S_IFMT(status.st_mode), "other"),
         "islink": is_link,
-        "mtime": found.st_mtime,
-        "mode": found.st_mode,
-        "uid": found.st_uid,
-        "gid": found.st_gid,
-        "ino": found.st_ino,
-        "etag": f"{found.st_ino:x}-{found.st_ctime_ns:x}-{found.st_mtime_ns:x}-{found.st_size:x}",
+        "mtime": status.st_mtime,
+        "mode": status.st_mode,
+        "uid": status.st_uid,
+        "gid": status.st_gid,
+        "ino": status.st_ino,
+        "etag": f"{status.st_ino:x}-{status.st_ctime_ns:x}-{status.st_mtime_ns:x}-{status.st_size:x}",
     }
 
 
-def _must_stay(target: Any, directory: str) -> bool:
-    """Whether a download has to write into an existing file, and not replace it. The caller may have an empty one open, as
-    from NamedTemporaryFile."""
+def _must_write_in_place(target: Any, directory: str) -> bool:
+    """Return whether a download must write into an existing file instead of replacing it.
+
+    This includes empty files, which the caller may have open, as with NamedTemporaryFile.
+    """
     try:
-        found = os.lstat(target)
+        status = os.lstat(target)
     except FileNotFoundError:
         return False
-    is_plain = stat.S_ISREG(found.st_mode) and found.st_size > 0 and found.st_nlink == 1
+    is_plain = stat.S_ISREG(status.st_mode) and status.st_size > 0 and status.st_nlink == 1
     return not (is_plain and os.access(target, os.W_OK) and os.access(directory, os.W_OK))
 
 
@@ -595,7 +612,7 @@ def _local_file(target: Any) -> Iterator[IO[bytes]]:
         yield target
         return
     directory = os.path.dirname(os.fsdecode(target)) or "."
-    if _must_stay(target, directory):
+    if _must_write_in_place(target, directory):
         with open(target, "wb") as file:
             yield file
         return

@@ -1,6 +1,6 @@
 """Expands patterns as fsspec does, except that a name that exists is never a pattern.
 
-The longest beginning of a path that exists is taken literally. So `run[1]` is that directory if there is one, and `run[1]/*`
+The longest existing prefix of a path is taken literally. So `run[1]` is that directory if there is one, and `run[1]/*`
 are its files. Paths have no protocol and no trailing slash.
 """
 
@@ -20,7 +20,7 @@ from fsspec.utils import glob_translate, other_paths, stringify_path
 
 
 class GlobSource(NamedTuple):
-    """A file system, as far as patterns need it. `find` is fsspec's. `plain` turns a program's paths into those used here."""
+    """The file system operations that glob expansion needs. `find` is fsspec's, and `plain` normalizes a caller's paths."""
 
     lexists: Callable[[str], Awaitable[bool]]
     isdir: Callable[[str], Awaitable[bool]]
@@ -41,12 +41,12 @@ LOCAL: Final = GlobSource(
 
 
 async def split(names: GlobSource, path: str) -> tuple[str, str]:
-    """The literal beginning of a path, and the pattern below it; "" if there is none."""
+    """Split a path into its literal prefix and the pattern below it. The pattern is "" if the whole path is literal."""
     parts = path.split("/")
-    for at, part in enumerate(parts):
-        is_host = not at  # an IPv6 address has brackets
-        if has_magic(part) and not is_host and not await names.lexists("/".join(parts[: at + 1])):
-            return "/".join(parts[:at]) or "/", "/".join(parts[at:])
+    for index, part in enumerate(parts):
+        is_host = not index  # an IPv6 address has brackets
+        if has_magic(part) and not is_host and not await names.lexists("/".join(parts[: index + 1])):
+            return "/".join(parts[:index]) or "/", "/".join(parts[index:])
     return path, ""
 
 
@@ -57,48 +57,53 @@ async def matches(
     before, stars, _ = pattern.partition("**")
     depth = pattern.rstrip("/").count("/") + 1 if not stars else maxdepth and before.count("/") + maxdepth
     whole = posixpath.join(escape(top), pattern)
-    wanted, slash = re.compile(glob_translate(whole)), "/" if whole.endswith(("/", "/**")) else ""
-    found = await names.find(top, depth, withdirs, detail=True, **options)
-    return {path: info for path, info in sorted(found.items()) if wanted.match(path + slash * (info["type"] == "directory"))}
+    regex, slash = re.compile(glob_translate(whole)), "/" if whole.endswith(("/", "/**")) else ""
+    infos = await names.find(top, depth, withdirs, detail=True, **options)
+    return {path: info for path, info in sorted(infos.items()) if regex.match(path + slash * (info["type"] == "directory"))}
 
 
 async def expand(names: GlobSource, paths: list[str], recursive: bool, maxdepth: int | None) -> list[str]:
-    """Expand patterns and trees into sorted paths. Raises FileNotFoundError if there is nothing."""
+    """Expand patterns and trees into sorted paths. Raises FileNotFoundError if nothing matches."""
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
-    found: set[str] = set()
+    expanded: set[str] = set()
     for path in paths:
         top, pattern = await split(names, path)
         if pattern:
             matched = await matches(names, top, pattern, maxdepth)
-            found.update(matched)
-            tops, depth = [one for one, info in matched.items() if info["type"] != "file"], maxdepth and maxdepth - 1
+            expanded.update(matched)
+            tops = [name for name, info in matched.items() if info["type"] != "file"]
+            depth = maxdepth and maxdepth - 1
         else:
-            tops, depth = [path] if not recursive or await names.lexists(path) else [], maxdepth
-            found.update(tops)
-        for one in tops if recursive and depth != 0 else ():
-            found.update(await names.find(one, depth, withdirs=True))
-    if not found:
+            tops = [path] if not recursive or await names.lexists(path) else []
+            depth = maxdepth
+            expanded.update(tops)
+        for directory in tops if recursive and depth != 0 else ():
+            expanded.update(await names.find(directory, depth, withdirs=True))
+    if not expanded:
         raise FileNotFoundError(paths)
-    return sorted(found)
+    return sorted(expanded)
 
 
 async def pairs(
     origin: GlobSource, source: Any, place: GlobSource, target: Any, recursive: bool, maxdepth: int | None
 ) -> tuple[Any, Any]:
-    """The arguments for fsspec's copy, get or put. If the source may be a pattern: two lists, which it takes literally."""
-    is_one = isinstance(source, (str, os.PathLike))
-    given = [stringify_path(one) for one in ([source] if is_one else source)]
-    if (not is_one and isinstance(target, list)) or not any(map(has_magic, given)):
+    """Return the source and target arguments for fsspec's copy, get or put.
+
+    If the source may be a pattern, it is expanded here into two lists, which fsspec takes literally.
+    """
+    is_single = isinstance(source, (str, os.PathLike))
+    source_paths = [stringify_path(path) for path in ([source] if is_single else source)]
+    if (not is_single and isinstance(target, list)) or not any(map(has_magic, source_paths)):
         return source, target
-    sources = await expand(origin, origin.plain(given), recursive, maxdepth)
-    if not is_one:
+    sources = await expand(origin, origin.plain(source_paths), recursive, maxdepth)
+    if not is_single:
         return sources, other_paths(sources, place.plain(target), flatten=True)
     if not recursive or maxdepth is not None:
-        sources = [one for one in sources if not await origin.isdir(one)]
-    if (await split(origin, origin.plain(given[0])))[1]:
+        sources = [path for path in sources if not await origin.isdir(path)]
+    if (await split(origin, origin.plain(source_paths[0])))[1]:
         keeps_name = len(sources) == 1
-    elif given[0].endswith("/") or isinstance(target, list):
+    elif source_paths[0].endswith("/") or isinstance(target, list):
         keeps_name = False
     else:
         keeps_name = stringify_path(target).endswith("/") or await place.isdir(place.plain(target))

@@ -1,4 +1,4 @@
-"""Reads safetensors files by URL. The library's own `safe_open` needs a local file; this one has its interface, without slices.
+"""Reads safetensors files by URL, with the interface of the library's `safe_open` (without slices), which needs a local file.
 
 A file is 8 bytes with the length of a JSON header, that header, and the data of the tensors. This module needs numpy.
 """
@@ -22,7 +22,7 @@ _LENGTH_BYTES: Final = 8
 _HEADER_BYTES_MAX: Final = 100_000_000  # as in the library
 #: Tensors are read in parts, in the order of the file. So the client sees one stream, and reads ahead of it.
 _PART_BYTES: Final = 16 << 20
-_WIDTH: Final = 4  # parts at a time
+_CONCURRENCY: Final = 4  # parts at a time
 _MODULES: Final = {"numpy": "numpy", "np": "numpy", "pt": "torch", "torch": "torch"}
 #: The format's types by their names in numpy and torch.
 _DTYPES: Final = {
@@ -47,7 +47,7 @@ class TensorFile:
     """An open safetensors file. Threads may share it. Methods raise OSError, and ValueError for a damaged file."""
 
     def __init__(self, url: str, framework: str, **options: Any) -> None:
-        """Open a file and read only its header. `framework`: "numpy" or "pt". `options`: of KeelFileSystem."""
+        """Open a file and read only its header. `framework` is "numpy" or "pt". `options` are passed to KeelFileSystem."""
         if framework not in _MODULES:
             raise ValueError(f"the framework {framework!r} is not supported; use 'numpy' or 'pt'")
         self._module = importlib.import_module(_MODULES[framework])
@@ -67,11 +67,11 @@ class TensorFile:
             raise ValueError(f"its header would have {length} bytes")
         header, tensors = json.loads(await self._file.pread(length, _LENGTH_BYTES)), {}
         metadata = header.pop("__metadata__", None)
-        for name, one in header.items():
-            start, stop = (_LENGTH_BYTES + length + operator.index(offset) for offset in one["data_offsets"])
+        for name, entry in header.items():
+            start, stop = (_LENGTH_BYTES + length + operator.index(offset) for offset in entry["data_offsets"])
             if not _LENGTH_BYTES + length <= start <= stop <= size:
                 raise ValueError(f"the tensor {name!r} lies outside the file's data")
-            tensors[name] = _Tensor(start, stop, str(one["dtype"]), tuple(map(operator.index, one["shape"])))
+            tensors[name] = _Tensor(start, stop, str(entry["dtype"]), tuple(map(operator.index, entry["shape"])))
         return metadata, tensors
 
     def keys(self) -> list[str]:
@@ -81,7 +81,7 @@ class TensorFile:
         return self._metadata
 
     def get_tensor(self, name: str) -> Any:
-        """Read one tensor into new, writable memory of the CPU. Raises KeyError if there is none of that name."""
+        """Read one tensor into new, writable CPU memory. Raises KeyError if there is none of that name."""
         return self._read([name])[name]
 
     def get_tensors(self) -> dict[str, Any]:
@@ -92,13 +92,13 @@ class TensorFile:
         memory = {name: self._memory_for(name) for name in names}
 
         async def fill(part: tuple[str, int]) -> None:
-            name, at = part
-            target = memory[name][at : at + _PART_BYTES]
-            if await self._file.preadinto(target.data, self._tensors[name].start + at) != target.size:
+            name, offset = part
+            target = memory[name][offset : offset + _PART_BYTES]
+            if await self._file.preadinto(target.data, self._tensors[name].start + offset) != target.size:
                 raise ValueError(f"{self._url} was truncated while it was read")
 
-        parts = [(name, at) for name in names for at in range(0, memory[name].size, _PART_BYTES)]
-        runner().call(partial(for_each, parts, fill, _WIDTH))
+        parts = [(name, offset) for name in names for offset in range(0, memory[name].size, _PART_BYTES)]
+        runner().call(partial(for_each, parts, fill, _CONCURRENCY))
         return {name: self._shaped(self._tensors[name], memory[name]) for name in names}
 
     def _dtype(self, tensor: _Tensor) -> Any:

@@ -20,11 +20,11 @@ from keelfs.api.runner import on_loop
 from keelfs.base.bounded import Recent
 from keelfs.client.volume_url import SCHEME
 
-_ASKED_MAX: Final = 1024
+_CHECKED_DIRS_MAX: Final = 1024
 
 
 class Top(NamedTuple):
-    """The directory of a grant. `path`: for fsspec."""
+    """The top directory of a grant, with its connection. `path` is its fsspec path."""
 
     path: str
     volume: AsyncVolume
@@ -41,12 +41,12 @@ class Volumes:
     def __init__(self, options: Options) -> None:
         self._options = options
         self._tops: dict[str, Top] = {}
-        self._asking: dict[tuple[int, str], asyncio.Task[None]] = {}  # by process and host
-        self._asked: Recent[str, bool] = Recent(_ASKED_MAX)  # directories
+        self._lookups: dict[tuple[int, str], asyncio.Task[None]] = {}  # by process and host
+        self._checked_dirs: Recent[str, bool] = Recent(_CHECKED_DIRS_MAX)  # directories whose grant has been looked up
 
     @contextlib.asynccontextmanager
     async def at(self, path: str, *, changes: bool = False) -> AsyncIterator[tuple[AsyncVolume, str]]:
-        """The volume and the path in it. Errors of the block name the URL."""
+        """Yield the volume for a path, and the path within it. An OSError from the `with` block gets URLs as its file names."""
         top = await self.top(path, changes=changes)
         try:
             yield top.volume, top.inner(path)
@@ -54,11 +54,14 @@ class Volumes:
             raise with_urls(error, top) from None
 
     async def top(self, path: str, *, changes: bool = False) -> Top:
-        """The Top that covers a path; for `changes`, a writable one if any. Raises OSError; ValueError if it has no volume."""
-        top = self._known(path)
+        """Return the Top that covers a path. With `changes`, prefer a writable one.
+
+        Raises OSError, or ValueError if the path names no volume.
+        """
+        top = self._cached_top(path)
         return top if top is not None and (top.read_write or not changes) else await self._find(path)
 
-    def _known(self, path: str) -> Top | None:
+    def _cached_top(self, path: str) -> Top | None:
         while path and path not in self._tops:
             path = path.rpartition("/")[0]
         return self._tops.get(path)
@@ -66,17 +69,18 @@ class Volumes:
     @on_loop
     async def _find(self, path: str) -> Top:
         key, directory = (os.getpid(), path.partition("/")[0]), path.rpartition("/")[0]
-        while (top := self._known(path)) is None or not (top.read_write or self._asked.get(directory)):
-            if (asking := self._asking.get(key)) is None or asking.done():
-                self._asking[key] = asyncio.create_task(self._ask(path))
-                await asyncio.shield(self._asking[key])
-                self._asked.put(directory, True)
+        while (top := self._cached_top(path)) is None or not (top.read_write or self._checked_dirs.get(directory)):
+            if (lookup := self._lookups.get(key)) is None or lookup.done():
+                self._lookups[key] = asyncio.create_task(self._look_up(path))
+                await asyncio.shield(self._lookups[key])
+                self._checked_dirs.put(directory, True)
             else:
-                with contextlib.suppress(ValueError, PermissionError, FileNotFoundError):  # these are about the other path
-                    await asyncio.shield(asking)
+                # These concern another call's path.
+                with contextlib.suppress(ValueError, PermissionError, FileNotFoundError):
+                    await asyncio.shield(lookup)
         return top
 
-    async def _ask(self, path: str) -> None:
+    async def _look_up(self, path: str) -> None:
         host, _, rest = path.partition("/")
         volume = await AsyncVolume.containing(f"{SCHEME}{host}/{quote(os.fsencode(rest))}", **self._options)
         top = f"{host}/{unquote(volume.url.split('/', 3)[3], errors='surrogateescape')}"
@@ -88,7 +92,7 @@ class Volumes:
     @on_loop
     async def close(self) -> None:
         """Close all volumes; the next call connects again. Raises OSError if data was lost."""
-        tops, self._tops, self._asked = self._tops, {}, Recent(_ASKED_MAX)
+        tops, self._tops, self._checked_dirs = self._tops, {}, Recent(_CHECKED_DIRS_MAX)
         await asyncio.gather(*(top.volume.close() for top in tops.values()))
 
 
@@ -97,7 +101,7 @@ async def _is_read_write(client: Client) -> bool:
 
 
 def with_urls(error: OSError, top: Top) -> OSError:
-    """Replace the paths of an error of this volume."""
+    """Replace the volume-relative paths in an error with full URLs, and return the error."""
     for field in ("filename", "filename2"):
         if isinstance(name := getattr(error, field), str) and name.startswith("/"):
             setattr(error, field, f"{SCHEME}{top.path}{name}".rstrip("/"))

@@ -56,19 +56,19 @@ def line_of(exchange: Exchange, now_s: float) -> bytes:
 
 
 class AccessLog:
-    """Appends to the file with this path. After that has been renamed or removed, it starts a new one."""
+    """Appends lines to a log file, and starts a new file after the old one has been renamed or removed."""
 
     def __init__(self, path: str) -> None:
-        """Raises ClientError."""
+        """Open the log, and start its writer thread. Raises ClientError."""
         self._path = path
         try:
             self._fd = self._open()
         except OSError as error:
-            why = f"cannot write the access log {path}: {error.strerror}; choose another --access-log"
-            raise ClientError(why, exit_code=ExitCode.USAGE) from error
-        self._lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()  # an empty one ends the thread
-        self._not_queued = self._not_written = 0  # each belongs to one thread
-        self._is_failing = self._is_in_line = False
+            message = f"cannot write the access log {path}: {error.strerror}; choose another --access-log"
+            raise ClientError(message, exit_code=ExitCode.USAGE) from error
+        self._lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()  # b"" stops the thread
+        self._not_queued = self._not_written = 0  # two counters, so that each has only one writing thread
+        self._is_failing = self._has_partial_line = False
         self._thread = threading.Thread(target=self._work, name="access-log", daemon=True)
         self._thread.start()
 
@@ -84,7 +84,7 @@ class AccessLog:
             self._not_queued += 1
 
     def close(self) -> None:
-        """Wait a moment for the last lines."""
+        """Stop the writer thread, and wait briefly for it to write the queued lines."""
         self._lines.put(b"")
         self._thread.join(_CLOSE_S)
 
@@ -103,12 +103,12 @@ class AccessLog:
         try:
             with contextlib.suppress(OSError):  # the old file is better than none
                 self._follow_rotation()
-            if self._is_in_line:  # a full disk has cut it off
+            if self._has_partial_line:  # a full disk has truncated the last line
                 os.write(self._fd, b"\n")
-                self._is_in_line = False
+                self._has_partial_line = False
             while text:
                 count = os.write(self._fd, text)
-                self._is_in_line, text = not text.endswith(b"\n", 0, count), text[count:]
+                self._has_partial_line, text = not text.endswith(b"\n", 0, count), text[count:]
             self._is_failing = False
         except OSError as error:
             self._not_written += text.count(b"\n")
@@ -122,5 +122,5 @@ class AccessLog:
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(os.stat(self._path), os.fstat(self._fd)):
                 return
-        old, self._fd, self._is_in_line = self._fd, self._open(), False
+        old, self._fd, self._has_partial_line = self._fd, self._open(), False
         os.close(old)

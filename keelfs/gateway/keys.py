@@ -31,44 +31,44 @@ class AccessKey:
     token_file: str = ""
 
 
-_SETTINGS: Final = [one.name for one in fields(AccessKey)][1:]
+_SETTINGS: Final = [key_field.name for key_field in fields(AccessKey)][1:]
 
 
 def read_keys(path: Path) -> dict[str, AccessKey]:
-    """Read the file of access keys. Raises ClientError, which shows no secret."""
+    """Read the file of access keys. Raises ClientError, whose message never contains a secret."""
     try:
         with path.open("rb") as file:
             if path.stat().st_mode & (stat.S_IRWXO | stat.S_IWGRP):
-                raise _wrong(path, f"other users may read or change it; run: chmod 600 {path}")
+                raise _key_file_error(path, f"other users may read or change it; run: chmod 600 {path}")
             tables = tomllib.load(file)
     except OSError as error:
-        raise _wrong(path, f"{error.strerror}; docs/guides/gateway.md shows how to write it") from error
+        raise _key_file_error(path, f"{error.strerror}; docs/guides/gateway.md shows how to write it") from error
     except ValueError as error:
-        raise _wrong(
-            path, " ".join(["it is not valid TOML", *re.findall(r"\(at line \d+", str(error))]).replace("(", "")
-        ) from None
+        location = re.findall(r"\(at line \d+", str(error))
+        reason = " ".join(["it is not valid TOML", *location]).replace("(", "")
+        raise _key_file_error(path, reason) from None
     return {name: _key(path, name, table) for name, table in tables.items()}
 
 
 def _key(path: Path, name: str, table: object) -> AccessKey:
     if not _NAME.fullmatch(name) or not isinstance(table, dict):
-        raise _wrong(path, "each key needs a line [NAME], with 3 to 128 letters, digits, dots, dashes and underscores")
+        raise _key_file_error(path, "each key needs a line [NAME], with 3 to 128 letters, digits, dots, dashes and underscores")
     # An empty or misspelled setting must not leave a key with the gateway's own identity.
     if not all(setting in _SETTINGS and isinstance(value, str) and value for setting, value in table.items()):
-        raise _wrong(
-            path, f"[{name}] has an unknown or empty setting; the settings are {', '.join(_SETTINGS)}, each with a text"
+        raise _key_file_error(
+            path, f"[{name}] has an unknown or empty setting; the settings are {', '.join(_SETTINGS)}, all strings"
         )
     if len(table.get("secret", "")) < SECRET_MIN:
-        raise _wrong(path, f"[{name}] needs a secret of at least {SECRET_MIN} characters")
+        raise _key_file_error(path, f"[{name}] needs a secret of at least {SECRET_MIN} characters")
     if {"tls_cert", "tls_key", "token_file"} & set(table) not in (set(), {"tls_cert", "tls_key"}, {"token_file"}):
-        raise _wrong(path, f"[{name}] needs either tls_cert and tls_key, or token_file")
+        raise _key_file_error(path, f"[{name}] needs either tls_cert and tls_key, or token_file")
     if "/" in table.get("bucket", ""):
-        raise _wrong(path, f"the bucket of [{name}] is a name, without slashes")
+        raise _key_file_error(path, f"the bucket of [{name}] is a name, without slashes")
     files = {
         setting: str(path.absolute().parent / os.path.expanduser(table[setting])) for setting in _FILES if setting in table
     }
     return AccessKey(name, **(table | files))
 
 
-def _wrong(path: Path, why: str) -> ClientError:
-    return ClientError(f"cannot use the access keys in {path}: {why}", exit_code=ExitCode.USAGE)
+def _key_file_error(path: Path, reason: str) -> ClientError:
+    return ClientError(f"cannot use the access keys in {path}: {reason}", exit_code=ExitCode.USAGE)

@@ -1,7 +1,7 @@
-"""What a gateway knows of a file beyond its attributes: the ETag, and the headers of its upload. It is an extended attribute.
+"""The S3 metadata of a file, stored in an extended attribute: its ETag, and the headers of its upload.
 
-The ETag, the checksum and the parts count only for the contents that they were computed from. Other files, such as those
-that a mount wrote, get an ETag from their version: nobody has to read them for it.
+The ETag, the checksum and the parts are valid only for the contents that they were computed from. Other files, such as those
+that a mount wrote, get an ETag derived from their version, which does not require reading them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _ETAG: Final = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 PARTS_MAX: Final = 10_000
 _RUNS_MAX: Final = 2000  # so that the attribute has room for them, and for the headers
 
-#: The parts of a multipart upload, in runs: the size of a part, and how many in a row have it.
+#: The run-length encoded part sizes of a multipart upload, as pairs of (size, count).
 Parts = tuple[tuple[int, int], ...]
 
 
@@ -49,7 +49,7 @@ class ObjectRecord:
 
 
 def parts_of(sizes: Iterable[int]) -> Parts:
-    """The sizes of an upload's parts as runs of equal ones; empty if they change too often."""
+    """Run-length encode an upload's part sizes. Returns () if there are too many runs."""
     runs = tuple((size, len(list(run))) for size, run in groupby(sizes))
     return runs if len(runs) <= _RUNS_MAX else ()
 
@@ -66,10 +66,13 @@ def is_value(text: str) -> bool:
 
 
 def derived_etag(attr: Attr) -> str:
-    """An ETag derived from the file's version and, as a restored cluster uses versions again, its modification time. It looks
-    like that of a multipart upload, so that no client takes it for the MD5 of the contents."""
-    marks = f"{attr.ino} {data_version_of(attr)} {attr.fields.mtime_s} {attr.fields.mtime_nsec}"
-    return hashlib.sha256(marks.encode()).hexdigest()[:32] + "-1"
+    """Derive an ETag from a file's version and modification time.
+
+    The time is included because a restored cluster reuses versions. The ETag looks like that of a multipart upload, so that no
+    client mistakes it for the MD5 of the contents.
+    """
+    fingerprint = f"{attr.ino} {data_version_of(attr)} {attr.fields.mtime_s} {attr.fields.mtime_nsec}"
+    return hashlib.sha256(fingerprint.encode()).hexdigest()[:32] + "-1"
 
 
 def decode(value: bytes, attr: Attr) -> ObjectRecord:
@@ -92,7 +95,7 @@ async def record_of(tree: Tree, attr: Attr) -> ObjectRecord:
 
 def matches(header: str, etag: str) -> bool:
     """Whether an If-Match or If-None-Match header names this ETag."""
-    return any(one.strip().removeprefix("W/").strip('"') in ("*", etag) for one in header.split(","))
+    return any(tag.strip().removeprefix("W/").strip('"') in ("*", etag) for tag in header.split(","))
 
 
 async def may_write(tree: Tree, old: Attr | None, if_match: str | None, if_none_match: str | None) -> bool:

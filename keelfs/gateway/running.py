@@ -1,4 +1,4 @@
-"""Puts a gateway together and runs it, all on one event loop."""
+"""Assembles a gateway and runs it on one event loop."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class Gateway(NamedTuple):
-    """What the metrics are read from."""
+    """The parts of a gateway from which its metrics are read."""
 
     traffic: Traffic
     tenants: Tenants[Any]
@@ -53,32 +53,34 @@ class GatewayConfig:
     exporter: Callable[[Gateway], contextlib.AbstractAsyncContextManager[object]] | None = None  # serves its metrics
 
 
-def _access(key: AccessKey, own: Config) -> ConnectionSecurity:
+def _access(key: AccessKey, client_config: Config) -> ConnectionSecurity:
     """The credentials of an access key: its certificate or token, or the gateway's own if it has neither."""
     if not (key.tls_cert or key.token_file):
-        return own.access
-    files = settings().tls_files(own.url.addresses)
+        return client_config.access
+    files = settings().tls_files(client_config.url.addresses)
     if files is None:
-        why = f"the access key {key.name} has an identity, but only a cluster with TLS enforces grants; give --tls-ca"
-        raise ClientError(why, exit_code=ExitCode.USAGE)
+        message = f"the access key {key.name} has an identity, but only a cluster with TLS enforces grants; give --tls-ca"
+        raise ClientError(message, exit_code=ExitCode.USAGE)
     if key.token_file:
         return ConnectionSecurity(ClientTlsFiles(files.ca).context(), token=TokenSource.of_file(Path(key.token_file)))
     return ConnectionSecurity(ClientTlsFiles(files.ca, Path(key.tls_cert), Path(key.tls_key)).context())
 
 
-async def _connect(own: Config, key: AccessKey, stack: contextlib.AsyncExitStack) -> Tree:
-    subdir = b"/".join(part for part in (own.url.subdir, key.directory.strip("/").encode()) if part)
+async def _connect(client_config: Config, key: AccessKey, stack: contextlib.AsyncExitStack) -> Tree:
+    subdir = b"/".join(part for part in (client_config.url.subdir, key.directory.strip("/").encode()) if part)
     try:
-        client = await Client.start(replace(own, url=replace(own.url, subdir=subdir), access=_access(key, own)))
+        client = await Client.start(
+            replace(client_config, url=replace(client_config.url, subdir=subdir), access=_access(key, client_config))
+        )
     except FsError as error:
-        raise ClientError(f"cannot start the client of {own.url}: {error}") from error
-    stack.enter_context(contextlib.suppress(FsError))  # what is lost then had no name
+        raise ClientError(f"cannot start the client of {client_config.url}: {error}") from error
+    stack.enter_context(contextlib.suppress(FsError))  # a failed close loses only unnamed files
     stack.push_async_callback(client.close)
     return Tree(client)
 
 
-def _assemble(protocol: str, keys: Path, own: Config) -> tuple[ASGIApp, Tenants[Any]]:
-    connect = functools.partial(_connect, own)
+def _assemble(protocol: str, keys: Path, client_config: Config) -> tuple[ASGIApp, Tenants[Any]]:
+    connect = functools.partial(_connect, client_config)
     if protocol == "s3":
         from keelfs.gateway.s3.app import S3Gateway
         from keelfs.gateway.s3.uploads import Uploads
@@ -94,11 +96,11 @@ def _assemble(protocol: str, keys: Path, own: Config) -> tuple[ASGIApp, Tenants[
 async def run(config: GatewayConfig, listening: socket.socket, ready: Callable[[], None]) -> None:
     """Serve until SIGTERM or Ctrl-C. Raises ClientError."""
     try:
-        own = replace(config_of(config.url, {}), transient=True)
+        client_config = replace(config_of(config.url, {}), transient=True)
     except (ValueError, OSError) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
-    pool_freed_buffers(own.buffer_bytes)
-    app, tenants = _assemble(config.protocol, config.keys, own)
+    pool_freed_buffers(client_config.buffer_bytes)
+    app, tenants = _assemble(config.protocol, config.keys, client_config)
     async with contextlib.AsyncExitStack() as stack:
         log = stack.enter_context(contextlib.closing(AccessLog(config.access_log))) if config.access_log else None
         traffic = Traffic(None if log is None else log.add)
@@ -108,6 +110,6 @@ async def run(config: GatewayConfig, listening: socket.socket, ready: Callable[[
         stack.push_async_callback(tenants.close)
         await tenants.start()
         async with asyncio.TaskGroup() as tasks:
-            following = tasks.create_task(tenants.run())
+            maintenance = tasks.create_task(tenants.run())
             await web_server.serve(http, listening, ready)
-            following.cancel()
+            maintenance.cancel()

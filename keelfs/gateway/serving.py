@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 CONNECTIONS_MAX: Final = 1024
 HEADERS_MAX: Final = 32 << 10
-#: A client may pause for so long: before its headers are complete, within a body, and in reading an answer.
+#: How long a client may stall while it sends headers, sends a body, or reads a response.
 SILENCE_S: Final = 60.0
 STOP_S: Final = 10
 #: Answers 200 without a key, for load balancers and probes. No bucket can have this name.
@@ -32,8 +32,10 @@ HEALTH: Final = "/.keelfs/health"
 
 
 class _Parser(h11.Connection):
-    """Leaves a chunked body alone until the application asks for it. Otherwise a client without a key could stop the event
-    loop for seconds with tiny chunks."""
+    """An HTTP parser that does not parse a chunked body until the application asks for it.
+
+    Otherwise a client without a key could block the event loop for seconds with tiny chunks.
+    """
 
     is_holding = False
 
@@ -47,7 +49,9 @@ class _Parser(h11.Connection):
     def send(self, event: h11.Event) -> Any:
         """Serialize an event without the copy that h11 would make of each piece of a body."""
         parts = self.send_with_data_passthrough(event)
-        return None if parts is None else parts[0] if len(parts) == 1 else b"".join(parts)
+        if parts is None:
+            return None
+        return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
 class _Connection(H11Protocol):
@@ -57,11 +61,15 @@ class _Connection(H11Protocol):
         super().connection_made(transport)
         self.conn = self._parser = _Parser(h11.SERVER, HEADERS_MAX)
         self.app_state = {"transport": transport, "want_body": self._want_body}
-        self.waiting = self.loop.call_later(SILENCE_S, self._end_if_idle)
+        self.waiting = self.loop.call_later(SILENCE_S, self._abort_if_idle)
         self._unread, self._stopping = Alarm(transport.abort), Alarm(transport.abort)
-        if len(self.connections) > CONNECTIONS_MAX:  # a request without a key is answered at once, and then idle
-            idle = (one for one in self.connections if isinstance(one, _Connection) and one.is_idle())
-            min(idle, key=lambda one: one.waiting.when(), default=self).transport.abort()
+        if len(self.connections) > CONNECTIONS_MAX:
+            # Close the connection that has been idle longest. A request without a key is answered at once, so its connection
+            # counts as idle.
+            idle = (
+                connection for connection in self.connections if isinstance(connection, _Connection) and connection.is_idle()
+            )
+            min(idle, key=lambda connection: connection.waiting.when(), default=self).transport.abort()
 
     def _want_body(self) -> None:
         if self._parser.is_holding and not self.transport.is_closing():
@@ -69,20 +77,20 @@ class _Connection(H11Protocol):
             self.handle_events()
 
     def send_400_response(self, msg: str) -> None:
-        with contextlib.suppress(h11.LocalProtocolError):  # the request has its answer already
+        with contextlib.suppress(h11.LocalProtocolError):  # the response has already been sent
             super().send_400_response(msg)
         self.transport.close()
 
     def is_idle(self) -> bool:
         return not self.transport.is_closing() and (self.cycle is None or self.cycle.response_complete)
 
-    def _end_if_idle(self) -> None:
+    def _abort_if_idle(self) -> None:
         if self.cycle is None or self.cycle.response_complete:
             self.transport.abort()
 
     def on_response_complete(self) -> None:
         self.waiting.cancel()
-        self.waiting = self.loop.call_later(SILENCE_S, self._end_if_idle)
+        self.waiting = self.loop.call_later(SILENCE_S, self._abort_if_idle)
         super().on_response_complete()
 
     def pause_writing(self) -> None:
@@ -105,12 +113,12 @@ class _Connection(H11Protocol):
 
 
 def is_gone(scope: Scope) -> bool:
-    """Whether the client has closed its connection. uvicorn drops the rest of an answer in silence."""
+    """Whether the client has closed its connection. uvicorn then silently drops the rest of the response."""
     return bool(scope["state"]["transport"].is_closing())
 
 
 def abort_connection(scope: Scope) -> None:
-    """Abort a request's connection. After an error within a body, nothing else can tell the client."""
+    """Abort a request's connection. This is the only way to signal an error once the response body has begun."""
     scope["state"]["transport"].abort()
 
 
@@ -125,7 +133,10 @@ async def begin(send: Send, status: int, headers: Iterable[tuple[str, str]]) -> 
 
 
 def _guarded(app: ASGIApp) -> ASGIApp:
-    """Wrap an app so that `receive` raises FsError (ECONNRESET) if a body breaks off: a part must not pass for the whole."""
+    """Wrap an app with the health check and with limits on headers and bodies.
+
+    `receive` raises FsError (ECONNRESET) if a body is cut off, so that a partial body is never taken as complete.
+    """
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         names = {name for name, _ in scope["headers"]}
@@ -145,25 +156,23 @@ def _guarded(app: ASGIApp) -> ASGIApp:
             return message
 
         async def send_closing(message: Message) -> None:
-            if must_close and "headers" in message:  # nobody will find the end of the body
+            if must_close and "headers" in message:  # the unread body makes the connection unusable
                 message["headers"] = [
-                    *(one for one in message["headers"] if one[0] != b"connection"),
+                    *(header for header in message["headers"] if header[0] != b"connection"),
                     (b"connection", b"close"),
                 ]
             if not is_gone(scope):  # uvicorn may not know it yet, and would complain of a short body
                 await send(message)
 
-        if (
-            len(scope["raw_path"]) + len(scope["query_string"]) + sum(len(a) + len(b) for a, b in scope["headers"])
-            > HEADERS_MAX
-        ):
+        header_bytes = sum(len(name) + len(value) for name, value in scope["headers"])
+        if len(scope["raw_path"]) + len(scope["query_string"]) + header_bytes > HEADERS_MAX:
             await respond(send_closing, 431)
-        elif {b"content-length", b"transfer-encoding"} <= names:  # a proxy may see another end of the body than we do
+        elif {b"content-length", b"transfer-encoding"} <= names:  # a proxy might disagree on where the body ends
             await respond(send_closing, 400, body=b"send either Content-Length or Transfer-Encoding")
         elif scope["path"] == HEALTH and scope["method"] == "GET":
             await respond(send_closing, 200)
         else:
-            with contextlib.suppress(asyncio.CancelledError):  # only the stop cancels, and it has closed the connection
+            with contextlib.suppress(asyncio.CancelledError):  # only shutdown cancels, after closing the connection
                 await app(scope, receive_in_time, send_closing)
         if is_gone(scope):
             await asyncio.sleep(0)

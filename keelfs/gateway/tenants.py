@@ -1,5 +1,7 @@
-"""One client of the cluster for each access key, with the key's own identity. So the servers enforce the key's grant, and the
-gateway decides nothing about access. Follows changes of the file of keys."""
+"""Keeps one cluster client for each access key, and reloads the key file when it changes.
+
+Each client uses its key's own identity, so the servers enforce the key's grant, and the gateway makes no access decisions.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +25,15 @@ if TYPE_CHECKING:
     from keelfs.gateway.keys import AccessKey
     from keelfs.gateway.tree import Tree
 
-    #: Connects with a key's identity. The stack ends the connection. Raises ClientError.
+    #: Connects with a key's identity. Closing the stack closes the connection. Raises ClientError.
     Connect = Callable[[AccessKey, contextlib.AsyncExitStack], Awaitable[Tree]]
 
 log = get_logger(__name__)
 
-REQUESTS_MAX: Final = 256  # of one key at a time
-LOOK_S: Final = 1.0
-#: A client that has had no connection for so long is replaced: it may have given up. Its session has expired anyway.
+REQUESTS_MAX: Final = 256  # concurrent requests per key
+POLL_S: Final = 1.0
+#: A client that has been disconnected for this long is replaced, because it may have stopped reconnecting. Its session has
+#: expired anyway.
 CUT_OFF_S: Final = 120.0
 
 
@@ -46,7 +49,7 @@ class KeyTenant(Generic[State]):
 
     def __init__(self, key: AccessKey, connect: Connect, state_of: Callable[[Tree], State]) -> None:
         self.key = key
-        self.failure: ClientError | None = None  # of the last attempt to connect; the next comes when this is cleared
+        self.failure: ClientError | None = None  # the last connection error; there is no new attempt until it is cleared
         self._connect, self._state_of = connect, state_of
         self._connection: tuple[Tree, State] | None = None
         self._stack = contextlib.AsyncExitStack()
@@ -61,7 +64,7 @@ class KeyTenant(Generic[State]):
 
     @contextlib.contextmanager
     def admitted(self) -> Iterator[None]:
-        """Count a request while it runs. EBUSY if the key has too many."""
+        """Count a request while it runs. Raises FsError (EBUSY) if the key has too many."""
         if self._requests >= REQUESTS_MAX:
             raise FsError(errno.EBUSY, f"this access key has {REQUESTS_MAX} requests under way")
         self._requests += 1
@@ -71,7 +74,10 @@ class KeyTenant(Generic[State]):
             self._requests -= 1
 
     async def connected(self) -> tuple[Tree, State]:
-        """The key's connection. Raises FsError: EACCES if its identity is refused, else ENOTCONN; only the log says why."""
+        """Return the key's tree and state, and connect first if necessary.
+
+        Raises FsError: EACCES if the key's identity is refused, and otherwise ENOTCONN. The details appear only in the log.
+        """
         if self._connection is None:
             await self.connect()
         if self._connection is not None:
@@ -91,16 +97,19 @@ class KeyTenant(Generic[State]):
                     self.failure = error
 
     def tick(self, now_s: float) -> bool:
-        """Call this every LOOK_S. Returns whether the tenant has to be replaced."""
+        """Expire old state and allow a new attempt to connect. Call this every POLL_S.
+
+        Returns whether the tenant has been disconnected for so long that it must be replaced.
+        """
         self.failure = None
         if self._connection is not None:
             tree, state = self._connection
             state.expire(now_s)
-            self._cut_off_s = 0.0 if tree.is_connected else self._cut_off_s + LOOK_S
+            self._cut_off_s = 0.0 if tree.is_connected else self._cut_off_s + POLL_S
         return self._cut_off_s > CUT_OFF_S
 
     async def close(self) -> None:
-        """Close the connection for good. Requests under way fail."""
+        """Close the connection permanently. Requests in progress fail."""
         async with self._connecting:
             self._is_closed, self._connection = True, None
             await self._stack.aclose()
@@ -112,9 +121,9 @@ class Tenants(Generic[State]):
         self._path, self._connect, self._state_of = path, connect, state_of
         self._tenants: dict[str, KeyTenant[State]] = {}
         self._closing = BackgroundTasks()
-        self._complaint = ""
+        self._last_error = ""
         self._last_read = read_keys(path)
-        self._follow(self._last_read)
+        self._apply_keys(self._last_read)
 
     def get(self, name: str) -> KeyTenant[State] | None:
         return self._tenants.get(name)
@@ -123,36 +132,38 @@ class Tenants(Generic[State]):
         return list(self._tenants.values())
 
     async def start(self) -> None:
-        """Connect all keys. Raises ClientError if none works: then the fault is not with one key."""
+        """Connect all keys. Raises ClientError if all of them fail, which indicates a general problem."""
         tenants = self.all()
-        await asyncio.gather(*(one.connect() for one in tenants))
-        failures = [one.failure for one in tenants if one.failure is not None]
+        await asyncio.gather(*(tenant.connect() for tenant in tenants))
+        failures = [tenant.failure for tenant in tenants if tenant.failure is not None]
         if failures and len(failures) == len(tenants):
             raise failures[0]
 
     async def run(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """Follow the file of access keys and look after the tenants, until cancelled."""
+        """Reload the key file and maintain the tenants periodically, until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             try:
-                await self._read_again()
-                self._complaint = ""
+                await self._reload()
+                self._last_error = ""
             except ClientError as error:
-                if str(error) != self._complaint:
+                if str(error) != self._last_error:
                     log.error("the gateway keeps its old access keys", why=str(error))
-                self._complaint = str(error)
+                self._last_error = str(error)
             for key in [tenant.key for tenant in self._tenants.values() if tenant.tick(clock())]:
                 self._remove(key.name)
                 self._tenants[key.name] = KeyTenant(key, self._connect, self._state_of)
 
-    async def _read_again(self) -> None:
+    async def _reload(self) -> None:
         """Read the keys, and apply them if two reads agree. A file that is being written can be valid, but incomplete."""
         before, self._last_read = self._last_read, await asyncio.to_thread(read_keys, self._path)
         if self._last_read == before:
-            self._follow(before)
+            self._apply_keys(before)
 
-    def _follow(self, keys: dict[str, AccessKey]) -> None:
-        """Add and remove tenants to match these keys. One whose secret alone has changed keeps its connection and uploads."""
+    def _apply_keys(self, keys: dict[str, AccessKey]) -> None:
+        """Add and remove tenants to match these keys. If only a key's secret has changed, its connection and
+        uploads are kept.
+        """
         for name, tenant in list(self._tenants.items()):
             if name in keys and dataclasses.replace(tenant.key, secret=keys[name].secret) == keys[name]:
                 tenant.key = keys[name]
@@ -165,5 +176,5 @@ class Tenants(Generic[State]):
         self._closing.start(self._tenants.pop(name).close())
 
     async def close(self) -> None:
-        self._follow({})
+        self._apply_keys({})
         await asyncio.gather(*self._closing)

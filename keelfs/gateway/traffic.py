@@ -20,24 +20,24 @@ _NOTES: Final = "notes"
 
 @dataclass(slots=True)
 class RequestNotes:
-    """What a protocol finds out about a request."""
+    """Details that the protocol handler records about a request, for the metrics and the access log."""
 
     operation: str = "other"  # becomes a label, so it is one of a few fixed names
-    key: str = ""  # only after the client has proved that it has the secret: a wrong name can be a mistyped secret
+    key: str = ""  # set only after authentication, because an unknown name could be a mistyped secret
     request_id: str = ""
     error: str = ""  # S3's code
 
 
 @dataclass(slots=True)
 class Exchange:
-    """One request and its answer. Bytes are those of the bodies."""
+    """One request and its response. The byte counts cover only the bodies."""
 
     scope: Scope
     notes: RequestNotes
     status: int = 0  # 0: the answer has not begun
     received_bytes: int = 0
     sent_bytes: int = 0
-    is_complete: bool = False  # the connection has taken all of the answer
+    is_complete: bool = False  # the whole response was handed to the connection
     seconds: float = 0.0
 
 
@@ -53,7 +53,7 @@ def _body_length(scope: Scope, start: Message) -> int | None:
 
 
 class Traffic:
-    """Counts requests, and gives each to `ended`. For the event loop."""
+    """Counts requests, and passes each finished request to `ended`. Use it only on the event loop."""
 
     def __init__(self, ended: Callable[[Exchange], None] | None = None) -> None:
         self._ended = ended

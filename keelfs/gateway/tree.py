@@ -51,12 +51,12 @@ Condition = Callable[[Attr | None], Awaitable[None]]
 
 _log = get_logger(__name__)
 
-STAGED_S: Final = 60  # a hidden name of `link_over` that is older has been left by a crash
+STAGED_S: Final = 60  # an older temporary name of `link_over` is the leftover of a crash
 LOCK_WAIT_S: Final = 20.0
 GONE: Final = (errno.ENOENT, errno.ESTALE)
 #: The types of entries that a gateway shows.
 _SHOWN: Final = (stat.S_IFREG >> 12, stat.S_IFDIR >> 12)
-_LOOKUPS: Final = 256  # at a time
+_LOOKUPS: Final = 256  # concurrent lookups
 
 
 def is_name(name: bytes) -> bool:
@@ -118,8 +118,8 @@ class GatewayFile(FileHandle):
 
     async def lock(self) -> None:
         """Lock the file's last possible byte, where the lock hinders few programs. EAGAIN if it is locked."""
-        wanted = LockRange(self.fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
-        await result_of(self.files.locks.setlk(self.ino, self.fh, wanted, wait=False))
+        lock_range = LockRange(self.fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
+        await result_of(self.files.locks.setlk(self.ino, self.fh, lock_range, wait=False))
 
 
 class Tree:
@@ -150,30 +150,33 @@ class Tree:
 
     async def find(self, names: Names) -> Attr | None:
         """The attributes at a path, or None."""
-        way = await self._way(names)
-        return way[-1] if len(way) > len(names) else None
+        chain = await self._walk(names)
+        return chain[-1] if len(chain) > len(names) else None
 
     async def origin(self, source: Names, attr: Attr, target: Names) -> Origin:
-        """What protects the source of a copy, which has these attributes."""
-        if len(above := await self._way(source[:-1])) < len(source):
+        """Return the permissions that protect the source of a copy. `attr` holds the source's attributes."""
+        if len(above := await self._walk(source[:-1])) < len(source):
             raise FsError(errno.ESTALE, "the source was moved while it was copied")
-        return await self.protector.origin([*above, attr], await self._way(target[:-1]), self.protector)
+        return await self.protector.origin([*above, attr], await self._walk(target[:-1]), self.protector)
 
-    async def _way(self, names: Names) -> list[Attr]:
-        """The attributes along a path, as far as it exists. Each request begins here, so it checks the lease and the grant."""
+    async def _walk(self, names: Names) -> list[Attr]:
+        """Return the attributes of the root and of each existing component of a path.
+
+        Every request starts here, so this also checks the lease and picks up changes of the grant.
+        """
         self._files.check_lease()
         if self._terms != self._meta.terms:  # the grant may name another user now
             self._terms, self._paths = self._meta.terms, PathResolver(self._client)
-        way = [await result_of(self._files.attributes.getattr(self._meta.root, None))]
+        chain = [await result_of(self._files.attributes.getattr(self._meta.root, None))]
         for name in names:
-            if not is_directory(way[-1]) or (child := await self.child(way[-1], name)) is None:
+            if not is_directory(chain[-1]) or (child := await self.child(chain[-1], name)) is None:
                 break
-            way.append(child)
-        return way
+            chain.append(child)
+        return chain
 
     async def child(self, parent: Attr, name: bytes) -> Attr | None:
-        found = await self._look_up(parent, name) if is_name(name) else None
-        return found if found is not None and mode_of(found) >> 12 in _SHOWN else None
+        attr = await self._look_up(parent, name) if is_name(name) else None
+        return attr if attr is not None and mode_of(attr) >> 12 in _SHOWN else None
 
     async def _look_up(self, parent: Attr, name: bytes) -> Attr | None:
         await self._paths.require(parent, os.X_OK)
@@ -185,7 +188,7 @@ class Tree:
         return NameOrder(self._paths, directory.ino)
 
     async def first(self, directory: Attr, names: NameOrder, start: bytes) -> DirItem | None:
-        """Like `NameOrder.first`, among the entries that exist here."""
+        """Return the first entry at or after `start` that the gateway shows, or None. See `NameOrder.first`."""
         while (item := await names.first(start)) is not None and not (item.type in _SHOWN and is_name(item.name)):
             if item.name.startswith(STAGED):
                 await self._sweep(directory, item.name)
@@ -196,32 +199,34 @@ class Tree:
         return await self.first(directory, await self.names(directory), b"") is None
 
     async def listed(self, directory: Attr, item: DirItem) -> Attr | None:
-        """Like `child`, for an entry of a listing."""
+        """Return the attributes of a listed entry, with a lookup if the listing lacks them."""
         await self._paths.require(directory, os.X_OK)
         return item.attr or await self.child(directory, item.name)
 
-    async def members(self, directory: Attr, most: int, *, files: bool = True) -> dict[bytes, Attr]:
-        """The subdirectories, and with `files` the files, by name. ENOSPC if they are more than `most`."""
-        names, items, start = await self.names(directory), list[DirItem](), b""
+    async def members(self, directory: Attr, limit: int, *, files: bool = True) -> dict[bytes, Attr]:
+        """Return the subdirectories and, with `files`, the files, by name. Raises ENOSPC if there are more than `limit`."""
+        names = await self.names(directory)
+        items: list[DirItem] = []
+        start = b""
         while (item := await self.first(directory, names, start)) is not None:
             start = place(item) + b"\0"
             if files or item.type == DIRECTORY_TYPE:
                 items.append(item)
-            if len(items) > most:
-                raise FsError(errno.ENOSPC, f"this request cannot list a directory with more than {most} names")
-        found: dict[bytes, Attr | None] = dict.fromkeys([item.name for item in items])
+            if len(items) > limit:
+                raise FsError(errno.ENOSPC, f"this request cannot list a directory with more than {limit} names")
+        attrs: dict[bytes, Attr | None] = dict.fromkeys([item.name for item in items])
 
         async def describe(item: DirItem) -> None:
-            found[item.name] = await self.listed(directory, item)
+            attrs[item.name] = await self.listed(directory, item)
 
         await for_each(items, describe, _LOOKUPS)
-        return {name: attr for name, attr in found.items() if attr is not None}
+        return {name: attr for name, attr in attrs.items() if attr is not None}
 
     async def _sweep(self, directory: Attr, name: bytes) -> None:
-        """Remove a hidden name that `link_over` has left. If its client was only slow, the rename fails."""
+        """Remove a stale temporary name that `link_over` has left behind. If its client was only slow, its rename fails."""
         with contextlib.suppress(FsError):
-            found = await self._look_up(directory, name)
-            if found is not None and self._meta.time.now_ns() / 1e9 - found.fields.ctime_s > STAGED_S:
+            attr = await self._look_up(directory, name)
+            if attr is not None and self._meta.time.now_ns() / 1e9 - attr.fields.ctime_s > STAGED_S:
                 await self._files.names.unlink(directory.ino, name, self._caller)
 
     async def open(self, attr: Attr) -> GatewayFile:
@@ -234,13 +239,13 @@ class Tree:
             raise
 
     async def open_path(self, names: Names) -> GatewayFile | None:
-        """Open the file at a path; None unless it is a file. Looks again if the file is replaced meanwhile."""
+        """Open the file at a path, or return None if there is no file. Retries if the file is replaced meanwhile."""
         attempts = Attempts()
         while True:
             await attempts.wait()
-            found = await self.find(names)
+            attr = await self.find(names)
             with ignoring(*GONE):
-                return None if found is None or is_directory(found) else await self.open(found)
+                return None if attr is None or is_directory(attr) else await self.open(attr)
 
     async def attribute(self, attr: Attr, name: bytes) -> bytes:
         """The value of an extended attribute; empty if it is missing or may not be read."""
@@ -261,19 +266,22 @@ class Tree:
         return await self.protector.copy_directory(origin, parent, _valid(name), UMASK)
 
     async def remove_directory(self, parent: Attr, names: Names, directory: Attr) -> None:
-        """Remove a directory, and log the protection that a new one would lack."""
+        """Remove a directory, and log a warning if it had protection that a recreated directory would lack."""
         losses = await self.protector.own_protection(directory)
         await self._files.names.rmdir(parent.ino, _valid(names[-1]), self._caller)
         if losses:
             _log.warning("a directory is removed with its protection", path=b"/".join(names).decode(), had=names_of(losses))
 
     async def require_plain(self, parent: Attr, name: bytes, directory: Attr) -> None:
-        """Raise EPERM if somebody has given a directory its own protection."""
+        """Raise EPERM if a directory was deliberately given its own protection."""
         if losses := await self.protector.deliberate_protection(parent, directory):
             raise FsError(errno.EPERM, f"{name.decode()} would lose its protection ({names_of(losses)}); remove it on a mount")
 
     async def remove_marked(self, parent: Attr, name: bytes, attribute: bytes, value: bytes) -> None:
-        """Remove a directory. ENODATA unless its attribute has this value then; EPERM if it has its own protection."""
+        """Remove a directory, provided that its extended attribute still has this value.
+
+        Raises ENODATA if the value differs, and EPERM if the directory has its own protection.
+        """
         await self._files.names.rmdir_marked(parent.ino, _valid(name), attribute, value, self._caller)
 
     async def move(self, parent: Attr, name: bytes, parent2: Attr, name2: bytes, *, replace: bool) -> None:
@@ -284,7 +292,7 @@ class Tree:
         await self._files.names.rename(parent.ino, _valid(name), parent2.ino, name2, flags, self._caller)
 
     async def unnamed(self, directory: Attr) -> GatewayFile:
-        """A new file, with the group and the ACL that this directory gives it."""
+        """Create an unnamed file, with the group and the ACL that it inherits from this directory."""
         attr, opened = await self._files.io.tmpfile(directory.ino, stat.S_IFREG | 0o666, UMASK, os.O_RDWR, self._caller)
         return GatewayFile(self._files, self._caller, attr, opened.fh)
 
@@ -297,7 +305,7 @@ class Tree:
                 meta = self._files.client_at(parent.ino).meta
                 session = meta.session_id
                 await condition(old)
-                # The hidden name would have to stay.
+                # Refuse early: `link_over` could create its temporary name here, but could not remove it.
                 if old is not None and (not meta.terms.read_write or inode_flags_of(parent) & FIXED_FL):
                     raise FsError(errno.EPERM, "files may only be added here")
                 await self.protector.protect_file(file.ino, parent, name, old, file.origins)
@@ -321,34 +329,37 @@ class Tree:
 
     @contextlib.asynccontextmanager
     async def _locked(self, parent: Attr, name: bytes) -> AsyncIterator[Attr | None]:
-        """The file that has the name, and keeps it against other gateways. None: the name is free, but not reserved."""
+        """Lock the file with this name against other gateways, and yield its attributes.
+
+        Yields None if the name is free. The name is then not reserved.
+        """
         async with self._name_locks.setdefault((parent.ino, name), asyncio.Lock()):
             attempts = Attempts()
             while True:
                 await attempts.wait()
-                old = await self._ask(parent, name)
+                old = await self._look_up_uncached(parent, name)
                 if old is not None and not stat.S_ISREG(mode_of(old)):
                     raise FsError(errno.EISDIR, "a directory or a special file has this name")
                 if old is None:
                     yield None
                     return
                 with contextlib.ExitStack() as stack:
-                    now = None
+                    current = None
                     with ignoring(errno.EAGAIN, *GONE):
                         await stack.enter_context(await self.open(old)).lock()
-                        now = await self._ask(parent, name)
-                    if now is not None and now.ino == old.ino:
-                        yield now
+                        current = await self._look_up_uncached(parent, name)
+                    if current is not None and current.ino == old.ino:
+                        yield current
                         return
 
-    async def _ask(self, parent: Attr, name: bytes) -> Attr | None:
-        """A lookup that no cache answers."""
+    async def _look_up_uncached(self, parent: Attr, name: bytes) -> Attr | None:
+        """Look up a name, bypassing the caches. Returns None if it does not exist."""
         with ignoring(errno.ENOENT):
             async with self._files.using(parent.ino) as (home, ino):
-                asking = pb.Lookup(parent=ino, name=name, cred=cred_of(self._caller))
-                found = parse((await home.meta.read(pb.Request(lookup=asking))).attr)
-            self._files.recall(found.ino, home.meta.url.volume)
-            return found
+                lookup = pb.Lookup(parent=ino, name=name, cred=cred_of(self._caller))
+                attr = parse((await home.meta.read(pb.Request(lookup=lookup))).attr)
+            self._files.recall(attr.ino, home.meta.url.volume)
+            return attr
         return None
 
 
@@ -364,13 +375,13 @@ def _valid(name: bytes) -> bytes:
 
 
 class Attempts:
-    """The growing pauses before the attempts to change a file that others change too."""
+    """Exponential backoff for attempts to change a contended file."""
 
     def __init__(self) -> None:
         self._waited_s = self._next_s = 0.0
 
     async def wait(self) -> None:
-        """Pause before the next attempt, but not before the first. EAGAIN after LOCK_WAIT_S."""
+        """Pause before the next attempt, but not before the first. Raises EAGAIN after LOCK_WAIT_S."""
         if self._waited_s > LOCK_WAIT_S:
             raise FsError(errno.EAGAIN, "the file is locked, or others keep changing it")
         if self._next_s:

@@ -1,4 +1,4 @@
-"""Refuses XML that would cost far more than its size, before a parser builds its tree."""
+"""Rejects XML that would be disproportionately expensive to parse, before a parser builds its tree."""
 
 from __future__ import annotations
 
@@ -33,5 +33,5 @@ def require_within_limits(xml: bytes | str) -> None:
     parser.StartElementHandler, parser.EndElementHandler, parser.StartDoctypeDeclHandler = start, end, doctype
     try:
         parser.Parse(xml, True)
-    except (expat.ExpatError, LookupError) as error:  # the latter: an unknown encoding
+    except (expat.ExpatError, LookupError) as error:  # LookupError: an unknown encoding
         raise ValueError(str(error)) from error

@@ -31,8 +31,8 @@ _SESSION: Final[MetricGroup[MountSources, MetaClient]] = MetricGroup(
     lambda mount: mount.meta,
     (
         BUILD,
-        Metric("keelfs_mount_connected", "gauge", "1 if the mount is connected to a node.", lambda it: it.connected),
-        Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda it: it.attachment.certificate_expires_s or None),
+        Metric("keelfs_mount_connected", "gauge", "1 if the mount is connected to a node.", lambda meta: meta.connected),
+        Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda meta: meta.attachment.certificate_expires_s or None),
     ),
 )
 _REPORT: Final[MetricGroup[MountSources, MountReport]] = MetricGroup(

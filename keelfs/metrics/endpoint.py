@@ -26,7 +26,8 @@ _log = get_logger(__name__)
 
 _LIMITS: Final = PortLimits(settled=16, openings=16)
 _REQUEST_BYTES_MAX: Final = 16 << 10
-#: Anybody can scrape. So a pause follows each scrape, this many times as long, to leave the event loop to its real work.
+#: Scrapes are not authenticated. So each is followed by a pause of this multiple of its duration, which keeps scrapes from
+#: monopolizing the event loop.
 _PAUSE_FACTOR: Final = 9
 _PAUSE_MAX_S: Final = 2.0
 _ANSWER: Final = (
@@ -40,13 +41,15 @@ async def serving(
     address: str, metrics: Sequence[MetricGroup[Source, Any]], source: Source, is_ready: Callable[[], bool] = lambda: True
 ) -> AsyncIterator[int]:
     """Serve the metrics of `source`, and yield the port. Raises ServerError."""
-    one_at_a_time, next_s, text, text_s = asyncio.Lock(), 0.0, b"", -math.inf
+    one_at_a_time = asyncio.Lock()
+    next_s = 0.0
+    text, text_s = b"", -math.inf
 
     async def render() -> bytes:
         nonlocal next_s, text, text_s
-        asked_s = time.monotonic()
+        requested_s = time.monotonic()
         async with one_at_a_time:
-            if text_s > asked_s:  # those that wait share an answer, or scrapes that have timed out would pile up for ever
+            if text_s > requested_s:  # waiting scrapes share one result; otherwise timed-out scrapes would pile up
                 return text
             await asyncio.sleep(max(next_s - time.monotonic(), 0))
             began_s = time.monotonic()
@@ -66,8 +69,8 @@ async def serving(
         try:
             _, port = await listener.start(*split_address("metrics", address))
         except OSError as error:
-            why = f"cannot listen on {address} (--metrics): {error.strerror}; choose another address"
-            raise ServerError(why, ServerExitCode.ADDRESS) from error
+            message = f"cannot listen on {address} (--metrics): {error.strerror}; choose another address"
+            raise ServerError(message, ServerExitCode.ADDRESS) from error
         yield port
     finally:
         await listener.close(0)
@@ -84,7 +87,7 @@ async def serving_in_client(address: str, metrics: Sequence[MetricGroup[Source, 
 
 
 class _Scrape(asyncio.Protocol):
-    """One request. The connection stays an opening, so newer ones displace it if it is silent."""
+    """Serves one request. The connection remains an `Opening`, so newer connections can displace it while it is idle."""
 
     def __init__(self, opening: Opening, render: Callable[[], Awaitable[bytes]], is_ready: Callable[[], bool]) -> None:
         self._is_ready = is_ready
@@ -92,7 +95,7 @@ class _Scrape(asyncio.Protocol):
         self._render = render
         self._request = b""
         self._answering = BackgroundTasks()
-        self._transport: asyncio.Transport  # since `connection_made`
+        self._transport: asyncio.Transport  # set by `connection_made`
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -110,7 +113,7 @@ class _Scrape(asyncio.Protocol):
         if self._request.startswith((b"GET /metrics ", b"GET /metrics?")):
             try:
                 status, body = b"200 OK", await self._render()
-            except Exception as error:  # looking must never stop a server or a mount
+            except Exception as error:  # a scrape must never stop a server or a mount
                 _log.error("the metrics could not be collected", exc_info=error)
                 status, body = b"500 Internal Server Error", b"The metrics could not be collected; see the log.\n"
         elif self._request.startswith(b"GET /live "):
@@ -122,7 +125,7 @@ class _Scrape(asyncio.Protocol):
             self._transport.close()
 
     def eof_received(self) -> bool:
-        """A client may close its side after the request."""
+        """Keep the connection open while a response is pending: a client may half-close it after its request."""
         return bool(self._answering)
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -28,16 +28,15 @@ class _Part:
     series: Sequence[tuple[tuple[str, ...], Any]]
 
     def collect(self) -> Iterator[Family]:
-        one = self.metric
-        if one.kind == "histogram":
-            histograms = HistogramMetricFamily(one.name, one.meaning, labels=one.labels)
+        metric = self.metric
+        if metric.kind == "histogram":
+            histograms = HistogramMetricFamily(metric.name, metric.meaning, labels=metric.labels)
             for labels, value in self.series:
                 histograms.add_metric(labels, list(zip(_BOUNDS, accumulate(value.counts), strict=False)), value.sum_s)
             yield histograms
         else:
-            numbers = (GaugeMetricFamily if one.kind == "gauge" else CounterMetricFamily)(
-                one.name, one.meaning, labels=one.labels
-            )
+            family_class = GaugeMetricFamily if metric.kind == "gauge" else CounterMetricFamily
+            numbers = family_class(metric.name, metric.meaning, labels=metric.labels)
             for labels, value in self.series:
                 numbers.add_metric(labels, value)
             yield numbers
@@ -50,8 +49,8 @@ async def text_of(groups: Sequence[MetricGroup[Source, Any]], source: Source) ->
         if inspect.isawaitable(facts):
             facts = await facts
         async for metric in paced(group.metrics if facts is not None else ()):
-            found = list(series(metric.read(facts)).items())
-            async for at in paced(range(0, len(found), _SERIES_PER_STEP)):
-                text = generate_latest(_Part(metric, found[at : at + _SERIES_PER_STEP]))
-                pieces.append(text.split(b"\n", 2)[2] if at else text)  # HELP and TYPE may appear only once
+            all_series = list(series(metric.read(facts)).items())
+            async for offset in paced(range(0, len(all_series), _SERIES_PER_STEP)):
+                text = generate_latest(_Part(metric, all_series[offset : offset + _SERIES_PER_STEP]))
+                pieces.append(text.split(b"\n", 2)[2] if offset else text)  # HELP and TYPE may appear only once
     return b"".join(pieces)

@@ -1,6 +1,7 @@
-"""The verdict of `keelfs status` as metrics, from which the alerts follow. Each Raft group's leader has that of its group.
+"""Exports the verdict of `keelfs status` as metrics, on which the alerts are based.
 
-The leader asks all nodes, as the command does. It does so in the background, because a silent node would hold up a scrape.
+Each Raft group's leader exports the verdict for its group. It queries all nodes, as the command does, but in the background,
+because an unreachable node would delay a scrape.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 INTERVAL_S: Final = 5.0
-#: Other subjects may be clients, whose names the metrics must not show.
+#: The kinds of findings whose subject becomes a label. Other subjects may be clients, whose names the metrics must not show.
 _WITH_SUBJECT: Final = (*OF_NODES, ProblemKind.VOLUME_DAMAGED, ProblemKind.STORE_FAILING)
 
 
@@ -42,7 +43,7 @@ METRICS: Final[tuple[Metric[HealthVerdict], ...]] = (
         "keelfs_health",
         "gauge",
         "1 for the level that `keelfs status` shows, and 0 for the others.",
-        lambda it: {level.value: level is it.level for level in Level},
+        lambda verdict: {level.value: level is verdict.level for level in Level},
         ("level",),
     ),
     Metric("keelfs_health_finding", "gauge", "1 for each of its problems and warnings.", _findings, ("kind", "subject")),
@@ -50,23 +51,23 @@ METRICS: Final[tuple[Metric[HealthVerdict], ...]] = (
         "keelfs_health_voters_working",
         "gauge",
         "Voters that are connected, keep up, and have a disk that answers.",
-        lambda it: it.working or None,
+        lambda verdict: verdict.working or None,
     ),
 )
 
 
-def _look(config: ServerConfig, own_address: str) -> HealthVerdict:
+def _check_health(config: ServerConfig, own_address: str) -> HealthVerdict:
     """Ask the nodes, and judge this node's Raft group. The first group's verdict also covers the cluster as a whole."""
     tls = ClientTlsFiles.given(str(config.tls.ca), str(config.tls.cert), str(config.tls.key)) if config.tls else None
-    look = cluster_view.look_at_groups if config.group == FIRST else cluster_view.look
+    fetch_view = cluster_view.look_at_groups if config.group == FIRST else cluster_view.look
 
     def connect(address: str) -> contextlib.closing[AdminClient]:
         return contextlib.closing(AdminClient(address, cluster_view.DEADLINE_S, tls=tls, insecure=config.insecure))
 
-    view = look([own_address], connect)
-    own, whole = judge(view.groups[0]), judge(view)
-    across = [problem for problem in whole.problems if problem.kind is ProblemKind.MIRROR_LACKS_GROUP]
-    return own._replace(level=whole.level, problems=(*own.problems, *across))
+    view = fetch_view([own_address], connect)
+    group_verdict, cluster_verdict = judge(view.groups[0]), judge(view)
+    cross_group = [problem for problem in cluster_verdict.problems if problem.kind is ProblemKind.MIRROR_LACKS_GROUP]
+    return group_verdict._replace(level=cluster_verdict.level, problems=(*group_verdict.problems, *cross_group))
 
 
 @contextlib.asynccontextmanager
@@ -82,8 +83,8 @@ async def watching(server: Server) -> AsyncIterator[MetricGroup[Server, HealthVe
                 await asyncio.sleep(INTERVAL_S / 10)
             address = server.resources.own_admin()
             try:
-                verdict = await in_daemon_thread(partial(_look, server.config, address))
-            except Exception as error:  # an old verdict must never stay
+                verdict = await in_daemon_thread(partial(_check_health, server.config, address))
+            except Exception as error:  # never keep exporting a stale verdict
                 _log.warning("the health of the cluster cannot be judged", why=str(error))
                 verdict = judge(cluster_view.silence([address]))
             await asyncio.sleep(INTERVAL_S)

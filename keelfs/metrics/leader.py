@@ -1,6 +1,6 @@
 """The metrics that only a leader has: members, sessions, volumes, the sums of its mounts, and a mirror's lag.
 
-They recall no leases. So the usage of a volume may lack the last moment of changes that mounts have not sent yet.
+Collecting them recalls no leases, so a volume's usage may lack recent changes that mounts have not sent yet.
 """
 
 from __future__ import annotations
@@ -64,16 +64,20 @@ async def _leader(server: Server) -> _Leader | None:
     resources.totals.relabel(server.store)
     labels, sessions = resources.totals.labels, state.tables.all_sessions()
     connected, expiries = Counter(dict.fromkeys(labels.values(), 0)), []
-    async for one in paced(sessions):
-        connected[labels.get(one.volume, OTHER)] += one.stream is not None
-        if one.certificate is not None:
-            expiries.append(one.certificate.expires_s)
+    async for session in paced(sessions):
+        connected[labels.get(session.volume, OTHER)] += session.stream is not None
+        if session.certificate is not None:
+            expiries.append(session.certificate.expires_s)
     return _Leader(state, resources, members, connected, len(sessions) - connected.total(), min(expiries, default=None))
 
 
-def _recalls(it: _Leader) -> int | None:
-    """The recalls of all leaderships so far. None once this one has ended, because its recalls then count as earlier ones."""
-    return it.resources.totals.earlier_recalls + it.state.leases.recalled if not it.state.has_ended else None
+def _recalls(leader: _Leader) -> int | None:
+    """Return the total number of recalls while this node has led.
+
+    Returns None once the current leadership has ended, because its recalls are then part of `earlier_recalls` and would count
+    twice.
+    """
+    return leader.resources.totals.earlier_recalls + leader.state.leases.recalled if not leader.state.has_ended else None
 
 
 LEADER: Final[MetricGroup[Server, _Leader]] = MetricGroup(
@@ -83,61 +87,69 @@ LEADER: Final[MetricGroup[Server, _Leader]] = MetricGroup(
             "keelfs_cluster_voters_reachable",
             "gauge",
             "Voters that the leader is connected to, including itself.",
-            lambda it: sum(one.voter and one.reachable for one in it.members),
+            lambda leader: sum(member.voter and member.reachable for member in leader.members),
         ),
         Metric(
             "keelfs_member_reachable",
             "gauge",
             "1 if the leader is connected to this member.",
-            lambda it: {one.name: one.reachable for one in it.members},
+            lambda leader: {member.name: member.reachable for member in leader.members},
             ("member",),
         ),
         Metric(
             "keelfs_member_lag_entries",
             "gauge",
             "Log entries that this member lacks.",
-            lambda it: {one.name: one.lag for one in it.members},
+            lambda leader: {member.name: member.lag for member in leader.members},
             ("member",),
         ),
         Metric(
             "keelfs_sessions",
             "gauge",
             "Open sessions.",
-            lambda it: {"connected": it.connected.total(), "disconnected": it.disconnected},
+            lambda leader: {"connected": leader.connected.total(), "disconnected": leader.disconnected},
             ("state",),
         ),
         Metric(
-            "keelfs_sessions_limit", "gauge", "The most sessions that it accepts.", lambda it: it.state.sessions.sessions_max
+            "keelfs_sessions_limit",
+            "gauge",
+            "The most sessions that it accepts.",
+            lambda leader: leader.state.sessions.sessions_max,
         ),
         Metric(
             "keelfs_session_certificate_expiry_timestamp_seconds",
             "gauge",
             "The earliest expiry among the certificates of all sessions.",
-            lambda it: it.earliest_expiry_s,
+            lambda leader: leader.earliest_expiry_s,
         ),
-        Metric("keelfs_mounts_connected", "gauge", "Connected sessions of a volume.", lambda it: it.connected, ("volume",)),
+        Metric(
+            "keelfs_mounts_connected", "gauge", "Connected sessions of a volume.", lambda leader: leader.connected, ("volume",)
+        ),
         Metric(
             "keelfs_reports_ignored_total",
             "counter",
             "Reports of mounts that were too large or malformed.",
-            lambda it: it.resources.totals.reports_ignored,
+            lambda leader: leader.resources.totals.reports_ignored,
         ),
         Metric(
-            "keelfs_leased_directories", "gauge", "Directories that mounts hold exclusively.", lambda it: len(it.state.leases)
+            "keelfs_leased_directories",
+            "gauge",
+            "Directories that mounts hold exclusively.",
+            lambda leader: len(leader.state.leases),
         ),
         Metric("keelfs_lease_recalls_total", "counter", "Directories that mounts were asked to return.", _recalls),
         Metric(
             "keelfs_leader_request_duration_seconds",
             "histogram",
             "Time from the arrival of a request to its answer, including waits for other mounts.",
-            lambda it: it.resources.totals.requests,
+            lambda leader: leader.resources.totals.requests,
             ("operation",),
         ),
         Metric(
             "keelfs_mirrors_lapsed",
             "gauge",
             "Mirrors that are so far behind that deleted data is no longer kept for them.",
-            lambda it: len(it.state.followed_by.lapsed) if isinstance(it.state, LeaderState) else 0,
+            lambda leader: len(leader.state.followed_by.lapsed) if isinstance(leader.state, LeaderState) else 0,
         ),
     ),
 )
@@ -148,16 +160,18 @@ async def _mounts(server: Server) -> Mapping[str, report_pb2.MountReport] | None
         return None
     totals = server.resources.totals
     labels = totals.labels
-    return await reports.sums(totals.mounts, state.tables.all_sessions(), lambda it: labels.get(it, OTHER), labels.values())
+    return await reports.sums(
+        totals.mounts, state.tables.all_sessions(), lambda volume_id: labels.get(volume_id, OTHER), labels.values()
+    )
 
 
-#: After LEADER, which brings the labels up to date.
+#: Must be collected after LEADER, which brings the labels up to date.
 MOUNTS: Final[MetricGroup[Server, Mapping[str, report_pb2.MountReport]]] = MetricGroup(_mounts, reports.OF_MOUNTS)
 
 
 # --- volumes ---
 
-#: By figure and labels: the values of the volumes that have these labels.
+#: Maps a figure's name and a set of labels to the values of all volumes with these labels.
 _Figures = defaultdict[str, defaultdict[Any, list[float]]]
 
 
@@ -166,38 +180,38 @@ async def _volumes(server: Server) -> _Figures | None:
         return None
     figures: _Figures = defaultdict(lambda: defaultdict(list))
     labels, backups, mirrors = server.resources.totals.labels, _backups(server), _known_mirrors(state)
-    async for volume in paced([one for one in reads.volumes(server.store) if not one.destroyed]):
+    async for volume in paced([volume for volume in reads.volumes(server.store) if not volume.destroyed]):
         label = labels.get(volume.id, OTHER)
         for name, value in _figures(server, volume).items():
-            if name != "capacity" or label != OTHER:  # a sum would leave out the volumes without one
+            if name != "capacity" or label != OTHER:  # a sum would leave out the volumes without a capacity
                 figures[name][label].append(value)
         if backups is not None and isinstance(state, LeaderState) and volume.is_live:
-            found = _protection(state, volume, backups, mirrors)
-            for name, value in found.items():
+            protection = _protection(state, volume, backups, mirrors)
+            for name, value in protection.items():
                 figures[name][label].append(value)
             for loss in ("servers", "site"):
-                figures["unprotected"][label, loss].append(loss not in found)
+                figures["unprotected"][label, loss].append(loss not in protection)
         for name, value in (await _of_snapshots(server.store, state, volume.id)).items():
             figures[name][label].append(value)
         figures["policies"][label].append(len(state.failing_policies(volume.id)))
         if (ratio := capacity_ratio(server.store, volume.id)) is not None:
             figures["quota"][label, "volume"].append(ratio)
-        for one in state.limit_survey.fullest(volume.id):
-            figures["quota"][label, _KINDS[one.kind]].append(one.ratio)
+        for limit in state.limit_survey.fullest(volume.id):
+            figures["quota"][label, _KINDS[limit.kind]].append(limit.ratio)
     return figures
 
 
 def _figures(server: Server, volume: Volume) -> dict[str, float]:
-    found: dict[str, float] = {"quarantined": server.store.get(keys.quarantine(volume.id)) is not None}
+    figures: dict[str, float] = {"quarantined": server.store.get(keys.quarantine(volume.id)) is not None}
     try:
         settings = reads.statfs(server.store, volume.id).settings
         if usage := usage_of(server.store, volume):
-            found |= {"bytes": usage.used.bytes, "inodes": usage.used.inodes, "trash": usage.trash.bytes}
+            figures |= {"bytes": usage.used.bytes, "inodes": usage.used.inodes, "trash": usage.trash.bytes}
         if settings.capacity_bytes:
-            found["capacity"] = settings.capacity_bytes
+            figures["capacity"] = settings.capacity_bytes
     except (FsError, CorruptState, ValueError, TypeError, AttributeError):
         pass  # destroyed meanwhile, or its ledger or settings are damaged
-    return found
+    return figures
 
 
 def _backups(server: Server) -> admin_pb2.BackupStatus | None:
@@ -217,33 +231,39 @@ def _protection(
     state: LeaderState, volume: Volume, backups: admin_pb2.BackupStatus, mirrors: Sequence[changelog_pb2.KnownMirror]
 ) -> dict[str, float]:
     earlier = backup_admin.of_volume(state, volume)
-    found: dict[str, float] = {"failing": bool(backups.error or earlier.error)}
+    figures: dict[str, float] = {"failing": bool(backups.error or earlier.error)}
     if earlier.last_s:
-        found["earlier"] = earlier.last_s
+        figures["earlier"] = earlier.last_s
     if backups.has_state:
-        found["servers"] = backups.lag_ms / 1000
+        figures["servers"] = backups.lag_ms / 1000
     if (cover := site_loss.best_cover(mirrors, volume.name)) is not None and cover.lacks_s is not None:
-        found["site"] = cover.lacks_s
-    return found
+        figures["site"] = cover.lacks_s
+    return figures
 
 
 async def _of_snapshots(txn: ReadTxn, state: ElectedState, volume: int) -> dict[str, float]:
     now_ns = state.writes.now_ns
-    since_ns = min([one.since_ns for one in state.overdue_schedules.get(volume, {}).values()], default=now_ns)
-    found: dict[str, float] = {
+    since_ns = min([schedule.since_ns for schedule in state.overdue_schedules.get(volume, {}).values()], default=now_ns)
+    figures: dict[str, float] = {
         "kept": (await snapshot_space.kept(txn, volume)).bytes,
         "deleting": sum([1 async for _ in paced(Paged(txn).scan(keys.deleted_snapshots(volume)))]),
         "overdue": (now_ns - since_ns) / 1e9,
     }
     with contextlib.suppress(CorruptState):
-        found["snapshots"] = catalog.head(txn, volume, catalog.ANYWHERE).shown
-    return found
+        figures["snapshots"] = catalog.head(txn, volume, catalog.ANYWHERE).shown
+    return figures
 
 
 def _of_volume(
     name: str, meaning: str, figure: str, merge: Callable[[Iterable[float]], float], *labels: str
 ) -> Metric[_Figures]:
-    return Metric(name, "gauge", meaning, lambda it: {key: merge(one) for key, one in it[figure].items()}, ("volume", *labels))
+    return Metric(
+        name,
+        "gauge",
+        meaning,
+        lambda figures: {key: merge(values) for key, values in figures[figure].items()},
+        ("volume", *labels),
+    )
 
 
 VOLUMES: Final[MetricGroup[Server, _Figures]] = MetricGroup(
@@ -268,9 +288,9 @@ VOLUMES: Final[MetricGroup[Server, _Figures]] = MetricGroup(
             max,
             "loss",
         ),
-        _of_volume("keelfs_volume_server_loss_seconds", "The changes of so many seconds are in no backup yet.", "servers", max),
+        _of_volume("keelfs_volume_server_loss_seconds", "Seconds of changes that are not in a backup yet.", "servers", max),
         _of_volume(
-            "keelfs_volume_site_loss_seconds", "The changes of so many seconds may be in no mirror's own store.", "site", max
+            "keelfs_volume_site_loss_seconds", "Seconds of changes that may not be in any mirror's own store.", "site", max
         ),
         _of_volume(
             "keelfs_backup_earlier_timestamp_seconds", "When a volume's newest earlier backup was made.", "earlier", min
@@ -309,10 +329,13 @@ REHEARSALS: Final[MetricGroup[Server, _Rehearsals]] = MetricGroup(
             "keelfs_backup_unrehearsed_seconds",
             "gauge",
             "Time since a restore was last rehearsed, or else since the backups were set up.",
-            lambda it: it.age_s,
+            lambda rehearsals: rehearsals.age_s,
         ),
         Metric(
-            "keelfs_backup_rehearsal_failed", "gauge", "1 if the last rehearsal of a restore failed.", lambda it: it.has_failed
+            "keelfs_backup_rehearsal_failed",
+            "gauge",
+            "1 if the last rehearsal of a restore failed.",
+            lambda rehearsals: rehearsals.has_failed,
         ),
     ),
 )
@@ -333,7 +356,7 @@ CATALOG: Final[MetricGroup[Server, Catalog]] = MetricGroup(
             "keelfs_catalog_behind_seconds",
             "gauge",
             "For how long this leader has failed to copy the catalog, with the grants; 0 if it is current.",
-            lambda it: it.behind_s,
+            lambda group_catalog: group_catalog.behind_s,
         ),
     ),
 )
@@ -350,13 +373,13 @@ class _Mirror(NamedTuple):
 
 
 def _mirror(server: Server) -> _Mirror | None:
-    state, at = server.leader_state, mirror.find(server.store)
-    if not isinstance(state, MirrorState) or at is None:
+    state, record = server.leader_state, mirror.find(server.store)
+    if not isinstance(state, MirrorState) or record is None:
         return None
     follower = state.follower
-    lag_s = follower.behind_ns(at) / 1e9 + follower.silent_s
-    is_whole = at.store is not None and at.store.whole
-    return _Mirror(lag_s, bool(at.halted) or follower.source_report.needs_copy, state.copying.status(at), is_whole)
+    lag_s = follower.behind_ns(record) / 1e9 + follower.silent_s
+    is_whole = record.store is not None and record.store.whole
+    return _Mirror(lag_s, bool(record.halted) or follower.source_report.needs_copy, state.copying.status(record), is_whole)
 
 
 MIRROR: Final[MetricGroup[Server, _Mirror]] = MetricGroup(
@@ -366,32 +389,37 @@ MIRROR: Final[MetricGroup[Server, _Mirror]] = MetricGroup(
             "keelfs_mirror_lag_seconds",
             "gauge",
             "How far the metadata may be behind the source. It also grows while the source is silent.",
-            lambda it: it.lag_s,
+            lambda status: status.lag_s,
         ),
-        Metric("keelfs_mirror_halted", "gauge", "1 if the mirror cannot follow until it is rebuilt.", lambda it: it.is_halted),
+        Metric(
+            "keelfs_mirror_halted",
+            "gauge",
+            "1 if the mirror cannot follow until it is rebuilt.",
+            lambda status: status.is_halted,
+        ),
         Metric(
             "keelfs_mirror_data_lag_seconds",
             "gauge",
             "How far the mirror's own store is behind its metadata, once the first copy is complete.",
-            lambda it: it.copying["data_lag_ms"] / 1000 if it.is_whole else None,
+            lambda status: status.copying["data_lag_ms"] / 1000 if status.is_whole else None,
         ),
         Metric(
             "keelfs_mirror_data_pending_bytes",
             "gauge",
             "Data that is still to be copied to the mirror's own store.",
-            lambda it: it.copying.get("pending_bytes"),
+            lambda status: status.copying.get("pending_bytes"),
         ),
         Metric(
             "keelfs_mirror_data_lost_blocks",
             "gauge",
             "Blocks that cannot be copied because the source's store lacks them.",
-            lambda it: it.copying.get("lost_blocks"),
+            lambda status: status.copying.get("lost_blocks"),
         ),
         Metric(
             "keelfs_mirror_data_failing",
             "gauge",
             "1 if the copying process reports an error, or has not reported yet.",
-            lambda it: bool(it.copying["data_trouble"]) if it.copying else None,
+            lambda status: bool(status.copying["data_trouble"]) if status.copying else None,
         ),
     ),
 )

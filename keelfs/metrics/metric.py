@@ -24,7 +24,7 @@ class Histogram(Protocol):
 
 #: None: there is no value now, and the series is absent.
 Value: TypeAlias = float | Histogram | None
-#: With labels: a value for each text of the one label, or for each tuple of texts.
+#: A metric with labels returns a mapping, keyed by the value of its only label or by a tuple of label values.
 Reading: TypeAlias = Value | Mapping[Any, Value]
 
 
@@ -39,14 +39,17 @@ class Metric(Generic[Facts]):
 
 @dataclass(frozen=True, slots=True)
 class MetricGroup(Generic[Source, Facts]):
-    """Metrics that read the same facts. `look` collects these once for each scrape; if it returns None, the metrics are absent.
-    The event loop continues between two metrics."""
+    """Metrics that are read from the same facts.
+
+    `look` collects the facts once per scrape. If it returns None, the metrics are absent. Other tasks may run between two
+    metrics.
+    """
 
     look: Callable[[Source], Facts | Awaitable[Facts | None] | None]
     metrics: Sequence[Metric[Facts]]
 
 
 def series(reading: Reading) -> dict[tuple[str, ...], float | Histogram]:
-    """The values that are present, by the texts of their labels."""
-    found: Mapping[Any, Value] = reading if isinstance(reading, Mapping) else {(): reading}
-    return {(key,) if isinstance(key, str) else key: value for key, value in found.items() if value is not None}
+    """Return a reading's values by tuple of label values, without those that are None."""
+    values: Mapping[Any, Value] = reading if isinstance(reading, Mapping) else {(): reading}
+    return {(key,) if isinstance(key, str) else key: value for key, value in values.items() if value is not None}

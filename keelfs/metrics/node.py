@@ -51,55 +51,76 @@ NODE: Final[MetricGroup[Server, Server]] = MetricGroup(
             "keelfs_build_info",
             "gauge",
             "Always 1. The labels give the version, the cluster's ID and the node's name.",
-            lambda it: {(__version__, it.cluster_id, it.admin.members().name): 1},
+            lambda server: {(__version__, server.cluster_id, server.admin.members().name): 1},
             ("version", "cluster", "name"),
         ),
         Metric(
-            "keelfs_node_is_leader", "gauge", "1 if this node leads and makes changes.", lambda it: it.leader_state is not None
+            "keelfs_node_is_leader",
+            "gauge",
+            "1 if this node leads and makes changes.",
+            lambda server: server.leader_state is not None,
         ),
-        Metric("keelfs_node_has_leader", "gauge", "1 if this node knows a leader.", lambda it: bool(it.admin.members().leader)),
+        Metric(
+            "keelfs_node_has_leader",
+            "gauge",
+            "1 if this node knows a leader.",
+            lambda server: bool(server.admin.members().leader),
+        ),
         Metric(
             "keelfs_node_read_only",
             "gauge",
             "1 if this node leads and is short of space or has lost a store, or another cluster has replaced this one.",
             _is_read_only,
         ),
-        Metric("keelfs_raft_term", "gauge", "Grows with each election.", lambda it: it.resources.replicator.status().term),
+        Metric(
+            "keelfs_raft_term", "gauge", "Grows with each election.", lambda server: server.resources.replicator.status().term
+        ),
         Metric("keelfs_raft_index", "gauge", "The newest log entry that has reached a stage.", _indexes, ("stage",)),
         Metric(
-            "keelfs_cluster_voters", "gauge", "Members that vote.", lambda it: sum(one.voter for one in it.resources.members())
+            "keelfs_cluster_voters",
+            "gauge",
+            "Members that vote.",
+            lambda server: sum(member.voter for member in server.resources.members()),
         ),
-        Metric("keelfs_state_size_bytes", "gauge", "Size of the state on disk.", lambda it: it.store.stat().used_bytes),
+        Metric("keelfs_state_size_bytes", "gauge", "Size of the state on disk.", lambda server: server.store.stat().used_bytes),
         Metric(
             "keelfs_state_page_faults_total",
             "counter",
             "Pages that were not in memory. A fault in the thread `prefetch` delays one request, and one in `loop` all.",
-            lambda it: it.resources.prefetcher.faults(),
+            lambda server: server.resources.prefetcher.faults(),
             ("thread",),
         ),
         Metric(
-            "keelfs_log_size_bytes", "gauge", "Size of the log on disk.", lambda it: it.resources.replicator.status().log_bytes
+            "keelfs_log_size_bytes",
+            "gauge",
+            "Size of the log on disk.",
+            lambda server: server.resources.replicator.status().log_bytes,
         ),
-        Metric("keelfs_log_sync_duration_seconds", "histogram", "Durable writes to the log.", lambda it: it.resources.syncs()),
+        Metric(
+            "keelfs_log_sync_duration_seconds",
+            "histogram",
+            "Durable writes to the log.",
+            lambda server: server.resources.syncs(),
+        ),
         Metric(
             "keelfs_sessions_refused_total",
             "counter",
             "Clients that this node refused a session.",
-            lambda it: it.ports.refused,
+            lambda server: server.ports.refused,
             ("reason",),
         ),
         Metric(
             "keelfs_access_refusals_total",
             "counter",
             "Requests that this node refused because no grant allows them.",
-            lambda it: it.policy.refusals.total(),
+            lambda server: server.policy.refusals.total(),
         ),
         Metric(EXPIRY, "gauge", EXPIRY_MEANING, _own_expiry),
         Metric(
             "keelfs_clock_jump_seconds",
             "gauge",
             "The last jump of the node's clock within an hour, negative if back.",
-            lambda it: it.resources.time.jump_s(),
+            lambda server: server.resources.time.jump_s(),
         ),
     ),
 )
@@ -108,10 +129,16 @@ DISK: Final[MetricGroup[Server, os.statvfs_result]] = MetricGroup(
     _disk,
     (
         Metric(
-            "keelfs_disk_available_bytes", "gauge", "Free space for the data directory.", lambda it: it.f_bavail * it.f_frsize
+            "keelfs_disk_available_bytes",
+            "gauge",
+            "Free space for the data directory.",
+            lambda disk: disk.f_bavail * disk.f_frsize,
         ),
         Metric(
-            "keelfs_disk_size_bytes", "gauge", "Size of the data directory's file system.", lambda it: it.f_blocks * it.f_frsize
+            "keelfs_disk_size_bytes",
+            "gauge",
+            "Size of the data directory's file system.",
+            lambda disk: disk.f_blocks * disk.f_frsize,
         ),
     ),
 )

@@ -23,14 +23,14 @@ _ROWS: Final[tuple[tuple[str, Kind, str], ...]] = (
 )
 
 
-def _look(_: object) -> dict[str, float]:
+def _collect(_: object) -> dict[str, float]:
     return {sample.name: sample.value for family in _COLLECTOR.collect() for sample in family.samples}
 
 
 def _metric(name: str, kind: Kind, meaning: str) -> Metric[dict[str, float]]:
-    return Metric(name, kind, meaning, lambda found: found.get(name))
+    return Metric(name, kind, meaning, lambda samples: samples.get(name))
 
 
-PROCESS: Final[MetricGroup[Any, dict[str, float]]] = MetricGroup(_look, [_metric(*row) for row in _ROWS])
-#: For a process that has nothing else to tell.
+PROCESS: Final[MetricGroup[Any, dict[str, float]]] = MetricGroup(_collect, [_metric(*row) for row in _ROWS])
+#: The metrics of a process that has none of its own.
 BASIC: Final[tuple[MetricGroup[Any, Any], ...]] = (MetricGroup(lambda _: True, (BUILD,)), PROCESS)

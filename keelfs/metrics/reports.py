@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     from keelfs.metaserver.session.sessions import LiveSession
     from keelfs.metrics.metric import Reading
 
-_WRAP: Final = 1 << 64  # sums of lies may exceed a field; Prometheus then sees a reset
+# Mounts can report any value, so sums may overflow a 64-bit field. They wrap around, which Prometheus treats as a counter
+# reset.
+_WRAP: Final = 1 << 64
 _GAUGES: Final = ("dirty_bytes", "journal_changes", "requests_waiting", "cache_bytes", "cache_disks_out", "cache_disks_full")
 
 
@@ -27,79 +29,97 @@ def _from_zero(counters: Mapping[str, int], names: Iterable[str]) -> dict[str, i
     return {name: counters.get(name, 0) for name in names}
 
 
-#: The names lack their prefix.
+#: OF_MOUNT and OF_MOUNTS add their prefixes to these names.
 _ROWS: Final[tuple[Metric[MountReport], ...]] = (
     Metric(
         "operation_duration_seconds",
         "histogram",
         "Time to answer a request of the kernel.",
-        lambda it: dict(it.operations),
+        lambda report: dict(report.operations),
         ("operation",),
     ),
     Metric(
         "meta_duration_seconds",
         "histogram",
         "Round trips to the metadata service.",
-        lambda it: it.meta if it.meta.counts else None,
+        lambda report: report.meta if report.meta.counts else None,
     ),
     Metric(
         "store_duration_seconds",
         "histogram",
         "Requests to the object store, including failed ones.",
-        lambda it: dict(it.store),
+        lambda report: dict(report.store),
         ("operation",),
     ),
     Metric(
         "store_errors_total",
         "counter",
         "Failed requests to the object store. A missing object is not an error.",
-        lambda it: _from_zero(it.store_errors, STORE_OPERATIONS),
+        lambda report: _from_zero(report.store_errors, STORE_OPERATIONS),
         ("operation",),
     ),
     Metric(
-        "store_retries_total", "counter", "Store requests that were sent again after a failure.", lambda it: it.store_retries
+        "store_retries_total",
+        "counter",
+        "Store requests that were sent again after a failure.",
+        lambda report: report.store_retries,
     ),
     Metric(
         "store_hedged_total",
         "counter",
         "Store requests that were sent again because they were late.",
-        lambda it: it.store_hedged,
+        lambda report: report.store_hedged,
     ),
     Metric(
         "cache_hits_total",
         "counter",
         "Accesses that a cache answered.",
-        lambda it: _from_zero(it.cache_hits, CACHES),
+        lambda report: _from_zero(report.cache_hits, CACHES),
         ("cache",),
     ),
     Metric(
         "cache_misses_total",
         "counter",
         "Accesses that a cache could not answer.",
-        lambda it: _from_zero(it.cache_misses, CACHES),
+        lambda report: _from_zero(report.cache_misses, CACHES),
         ("cache",),
     ),
     Metric(
-        "cache_bytes", "gauge", "Size of the disk cache. Mounts that share one each count all of it.", lambda it: it.cache_bytes
+        "cache_bytes",
+        "gauge",
+        "Size of the disk cache. Mounts that share one each count all of it.",
+        lambda report: report.cache_bytes,
     ),
     Metric(
-        "cache_disks_out", "gauge", "Cache disks that are taken out because they hang or fail.", lambda it: it.cache_disks_out
+        "cache_disks_out",
+        "gauge",
+        "Cache disks that are taken out because they hang or fail.",
+        lambda report: report.cache_disks_out,
     ),
-    Metric("cache_disks_full", "gauge", "Cache disks that are too full to cache anything.", lambda it: it.cache_disks_full),
-    Metric("errors_total", "counter", "Requests that were answered with EIO.", lambda it: it.errors),
-    Metric("set_aside_files_total", "counter", "Files that were set aside.", lambda it: it.set_aside_files),
-    Metric("read_bytes_total", "counter", "Bytes read, except from the kernel's page cache.", lambda it: it.read_bytes),
-    Metric("written_bytes_total", "counter", "Bytes written.", lambda it: it.written_bytes),
-    Metric("dirty_bytes", "gauge", "Written data that is not stored yet.", lambda it: it.dirty_bytes),
     Metric(
-        "journal_changes", "gauge", "Changes under leases that the leader has not answered yet.", lambda it: it.journal_changes
+        "cache_disks_full", "gauge", "Cache disks that are too full to cache anything.", lambda report: report.cache_disks_full
     ),
-    Metric("waiting_requests", "gauge", "Requests of the kernel that wait for an answer.", lambda it: it.requests_waiting),
+    Metric("errors_total", "counter", "Requests that were answered with EIO.", lambda report: report.errors),
+    Metric("set_aside_files_total", "counter", "Files that were set aside.", lambda report: report.set_aside_files),
+    Metric("read_bytes_total", "counter", "Bytes read, except from the kernel's page cache.", lambda report: report.read_bytes),
+    Metric("written_bytes_total", "counter", "Bytes written.", lambda report: report.written_bytes),
+    Metric("dirty_bytes", "gauge", "Written data that is not stored yet.", lambda report: report.dirty_bytes),
+    Metric(
+        "journal_changes",
+        "gauge",
+        "Changes under leases that the leader has not answered yet.",
+        lambda report: report.journal_changes,
+    ),
+    Metric(
+        "waiting_requests", "gauge", "Requests of the kernel that wait for an answer.", lambda report: report.requests_waiting
+    ),
 )
 
 
 def _by_volume(read: Callable[[MountReport], Reading]) -> Callable[[Mapping[str, MountReport]], Reading]:
-    return lambda sums: {(volume, *key): value for volume, one in sums.items() for key, value in series(read(one)).items()}
+    return lambda sums: {
+        (volume, *key): value for volume, report in sums.items() for key, value in series(read(report)).items()
+    }
 
 
 OF_MOUNT: Final = tuple(replace(row, name=f"keelfs_mount_{row.name}") for row in _ROWS)
@@ -111,23 +131,26 @@ OF_MOUNTS: Final = tuple(
 async def sums(
     totals: Mapping[str, Tally], sessions: Sequence[LiveSession], label_of: Callable[[int], str], labels: Iterable[str]
 ) -> dict[str, MountReport]:
-    """What OF_MOUNTS reads: by label, the counters in `totals` and the gauges of these sessions. All `labels` are present."""
+    """Return a summed report for each volume label, as the input of OF_MOUNTS.
+
+    Counters come from `totals`, and gauges from `sessions`. Every label in `labels` gets a report.
+    """
     gauges: defaultdict[str, Counter[str]] = defaultdict(Counter, {label: Counter() for label in (*labels, *totals)})
     async for session in paced(sessions):
-        moment, found = session.reports.moment, gauges[label_of(session.volume)]
+        moment, gauge_sums = session.reports.moment, gauges[label_of(session.volume)]
         for name in _GAUGES:
-            found[name] += getattr(moment, name)
-    made = {}
-    async for label, found in paced(list(gauges.items())):
-        made[label] = report = MountReport()
-        _set(report, {(name, ""): value for name, value in found.items()})
+            gauge_sums[name] += getattr(moment, name)
+    by_label = {}
+    async for label, gauge_sums in paced(list(gauges.items())):
+        by_label[label] = report = MountReport()
+        _set(report, {(name, ""): value for name, value in gauge_sums.items()})
         if (tally := totals.get(label)) is not None:
             _set(report, tally.numbers)
             for (name, key), durations in tally.durations.items():
                 latency = getattr(report, name)[key] if key else getattr(report, name)
                 latency.counts.extend([count % _WRAP for count in durations.counts])
                 latency.sum_s = durations.sum_s
-    return made
+    return by_label
 
 
 def _set(report: MountReport, numbers: Mapping[tuple[str, str], float]) -> None:

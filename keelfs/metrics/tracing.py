@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from keelfs.client.statistics.reports import Statistics
 
 TRACES_PER_S: Final = 10
-_LAST_EXPORT_S: Final = 2.0  # how long the end of a mount waits for the collector
+_LAST_EXPORT_S: Final = 2.0  # how long an exiting mount waits for the collector
 
 _log = get_logger(__name__)
 
@@ -50,7 +50,7 @@ _log = get_logger(__name__)
 async def tracing(statistics: Statistics, from_s: float) -> AsyncIterator[None]:
     """Trace the operations that take at least `from_s`. Raises ClientError."""
     quiet_library("opentelemetry")  # it logs every attempt; _Exporter logs the first
-    about = {
+    attributes = {
         "service.name": "keelfs-mount",
         "service.version": __version__,
         "host.name": socket.gethostname(),
@@ -58,21 +58,21 @@ async def tracing(statistics: Statistics, from_s: float) -> AsyncIterator[None]:
         "keelfs.mountpoint": plain(str(statistics.mountpoint)),
     }
     try:
-        provider = TracerProvider(resource=Resource(about).merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
+        provider = TracerProvider(resource=Resource(attributes).merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
         provider.add_span_processor(BatchSpanProcessor(_Exporter()))
     except ValueError as error:
         raise ClientError(f"cannot set up tracing: {error}; check the OTEL_* variables", exit_code=ExitCode.USAGE) from error
     no_proxy.apply_to_libraries()
     spans = Spans(provider.get_tracer("keelfs", __version__))
-    following = BackgroundTasks()
-    following.start(OperationLog(statistics, Filter(from_s=from_s), spans.take).follow(), name="tracing")
+    tasks = BackgroundTasks()
+    tasks.start(OperationLog(statistics, Filter(from_s=from_s), spans.take).follow(), name="tracing")
     try:
         yield
     finally:
-        following.cancel()
-        ending = threading.Thread(target=provider.shutdown, name="last traces", daemon=True)
-        ending.start()
-        await asyncio.to_thread(ending.join, _LAST_EXPORT_S)
+        tasks.cancel()
+        shutdown = threading.Thread(target=provider.shutdown, name="last traces", daemon=True)
+        shutdown.start()
+        await asyncio.to_thread(shutdown.join, _LAST_EXPORT_S)
 
 
 class _Exporter(OTLPSpanExporter):
@@ -95,35 +95,38 @@ class Spans:
     def __init__(self, tracer: Tracer, clock: Callable[[], float] = time.monotonic) -> None:
         self._tracer = tracer
         self._clock = clock
-        self._second = self._made = 0
+        self._second = self._traced_count = 0
 
     async def take(self, batch: OperationBatch) -> None:
         """Trace the finished operations of a batch; only the slowest if there are too many."""
         if (second := int(self._clock())) != self._second:
-            self._second, self._made = second, 0
-        ended = sorted((one for one in batch.operations if one.result != "waiting"), key=lambda one: -one.duration_s)
-        for one in ended[: TRACES_PER_S - self._made]:
-            self._made += 1
-            self._trace(one)
+            self._second, self._traced_count = second, 0
+        ended = sorted(
+            (logged for logged in batch.operations if logged.result != "waiting"), key=lambda logged: -logged.duration_s
+        )
+        for logged in ended[: TRACES_PER_S - self._traced_count]:
+            self._traced_count += 1
+            self._trace(logged)
 
-    def _trace(self, one: LoggedOperation) -> None:
+    def _trace(self, logged: LoggedOperation) -> None:
         facts: dict[str, str | int | None] = {
-            "file.path": plain(one.path),
-            "process.pid": one.pid or None,
-            "process.executable.name": plain(one.process) or None,
-            "process.user.id": one.uid,
-            "keelfs.result": one.result,
-            "keelfs.target": plain(one.target) or None,
-            "keelfs.bytes": one.bytes or None,
+            "file.path": plain(logged.path),
+            "process.pid": logged.pid or None,
+            "process.executable.name": plain(logged.process) or None,
+            "process.user.id": logged.uid,
+            "keelfs.result": logged.result,
+            "keelfs.target": plain(logged.target) or None,
+            "keelfs.bytes": logged.bytes or None,
         }
-        known = {key: value for key, value in facts.items() if value is not None}
-        span = self._tracer.start_span(one.operation, kind=SpanKind.SERVER, attributes=known, start_time=one.time_ns)
-        if one.result not in ("ok", "ENOENT", "ENODATA"):  # those two answer a question
-            span.set_status(StatusCode.ERROR, one.result)
-        # Only the lengths are measured. A read needs the metadata first; written data is stored before it is committed.
-        parts = [("metadata service", one.meta_s), ("object store", one.store_s)]
-        at_ns, end_ns = one.time_ns, one.time_ns + round(one.duration_s * 1e9)
-        for name, length_s in parts if one.operation == "read" else reversed(parts):
+        attributes = {key: value for key, value in facts.items() if value is not None}
+        span = self._tracer.start_span(logged.operation, kind=SpanKind.SERVER, attributes=attributes, start_time=logged.time_ns)
+        if logged.result not in ("ok", "ENOENT", "ENODATA"):  # ENOENT and ENODATA are normal results
+            span.set_status(StatusCode.ERROR, logged.result)
+        # Only the durations of the parts are measured, so their order is assumed: a read needs the metadata first, and written
+        # data is stored before it is committed.
+        parts = [("metadata service", logged.meta_s), ("object store", logged.store_s)]
+        at_ns, end_ns = logged.time_ns, logged.time_ns + round(logged.duration_s * 1e9)
+        for name, length_s in parts if logged.operation == "read" else reversed(parts):
             if length_s:
                 child = self._tracer.start_span(name, set_span_in_context(span), SpanKind.CLIENT, start_time=at_ns)
                 at_ns = min(at_ns + round(length_s * 1e9), end_ns)

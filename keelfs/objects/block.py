@@ -14,7 +14,7 @@ Code that only moves objects needs no key: it uses `check`, `object_bytes_max` a
 the volume's Codec (codec.py). A reader with a data key accepts only objects that were encrypted with it.
 
 Checksums and keys do not stop a member of a cache group from forging an object. A block's digest in the metadata does: it is
-the SHA-256 of the object's hashes and trailer. Each stored segment has a BLAKE3 hash. Anybody can compute them.
+the SHA-256 of the object's hashes and trailer. Each stored segment has a BLAKE3 hash. Computing them needs no key.
 
 Only this module encodes and decodes the format. It does no I/O, and the libraries that it calls release the interpreter lock.
 """
@@ -61,12 +61,12 @@ _ENCRYPTED: Final = 4
 _FLAGS: Final = {PLAIN_VERSION: (0,), ENCODED_VERSION: (1, 2, _ENCRYPTED, _ENCRYPTED | 1, _ENCRYPTED | 2)}
 #: After a segment that does not shrink, this many are stored without trying. Model weights and media rarely shrink.
 _SKIPPED: Final = 7
-#: Lengths are remembered for so many sizes, because a small read needs several.
+#: The size of the caches of the length functions. Even a small read calls several of them.
 _SIZES_MAX: Final = 64
 #: The footer's number for the only kind of hash.
 _BLAKE3: Final = 1
 
-#: The CRC of two pieces, from their CRCs and the length of the second.
+#: Returns the function that computes the CRC of two concatenated pieces from their CRCs and the length of the second.
 _combiner: Final[Callable[[], Callable[[int, int, int], int]]] = cache(lambda: anycrc.Model("CRC32C").combine)
 
 
@@ -96,7 +96,7 @@ class Trailer(NamedTuple):
 class _Footer(NamedTuple):
     flags: int
     stored_bytes: int  # of the segments
-    trailer: bytes  # all of it, intact
+    trailer: bytes  # the whole trailer, with a verified checksum
 
 
 class Proof(NamedTuple):
@@ -140,7 +140,10 @@ def hashes_bytes(payload_bytes: int) -> int:
 
 
 def is_length(length: int, payload_bytes: int, *, compressed: bool = False) -> bool:
-    """Whether the object for this payload can have this length. `compressed`: the volume may have compressed objects."""
+    """Return whether an object with this payload size can have this length.
+
+    Set `compressed` if the volume may have compressed objects.
+    """
     if length == REFERENCE_BYTES:
         return True
     if compressed:
@@ -164,15 +167,18 @@ def encode(
     data_key: bytes | None = None,
     backing: memoryview | None = None,
 ) -> memoryview:
-    """Encode a payload as an object. Each call with a key gives other bytes. `backing`: a buffer that begins with the payload,
-    and has space for a trailer after it. A plain object is then made there, without a copy."""
+    """Encode a payload as an object. With a data key, each call produces different bytes.
+
+    `backing` is an optional buffer that begins with the payload and has room for a trailer after it. A plain object is built in
+    it, without a copy. Raises ValueError if the payload's size is invalid or differs from `block.size`.
+    """
     size = len(payload)
     if size != block.size:
         raise ValueError(f"{block} has a payload of {size} bytes")
     if not 0 < size <= BLOCK_BYTES_MAX:
         raise ValueError(f"a block holds 1 to {BLOCK_BYTES_MAX} bytes, not {size}")
     view = memoryview(payload)
-    segments: list[bytes | memoryview] = [view[at : at + SEGMENT_BYTES] for at in range(0, size, SEGMENT_BYTES)]
+    segments: list[bytes | memoryview] = [view[offset : offset + SEGMENT_BYTES] for offset in range(0, size, SEGMENT_BYTES)]
     flags = _METHODS.index(compression) if compression is not Compression.NONE and _shrink(segments, compression) else 0
     flags |= 0 if data_key is None else _ENCRYPTED
     lengths = [len(segment) + (0 if data_key is None else TAG_BYTES) for segment in segments]
@@ -182,7 +188,8 @@ def encode(
     stored = [data[start:end] for start, end in pairwise(starts)]
     if data_key is not None:
         key = cipher.new_key()
-        wrapped_key, encrypt = cipher.wrap(data_key, key), _cipher(key, block, flags).encrypt_into
+        wrapped_key = cipher.wrap(data_key, key)
+        encrypt = _cipher(key, block, flags).encrypt_into
         for number, segment in enumerate(segments):
             encrypt(number, segment, stored[number])
     elif flags:
@@ -200,7 +207,7 @@ def encode(
 
 
 def _shrink(segments: list[bytes | memoryview], compression: Compression) -> bool:
-    """Replace the segments that compression shortens by a sixteenth or more. Returns whether there are any."""
+    """Compress, in place, the segments that shrink by more than a sixteenth. Return whether any did."""
     number, has_shrunk = 0, False
     while number < len(segments):
         packed, size = compress(compression, segments[number]), len(segments[number])
@@ -216,23 +223,27 @@ def _shrink(segments: list[bytes | memoryview], compression: Compression) -> boo
 
 
 def check(data: Buffer, block: BlockId) -> None:
-    """Verify the checksums and the identity of a whole object of any kind, without a key. This finds damage, but not forgery.
-    Raises BlockCorrupt."""
+    """Verify the checksums and the identity of a whole object of any kind, without a key.
+
+    This detects damage, but not forgery. Raises BlockCorrupt.
+    """
     trailer, view = _parse(data, block), memoryview(data)
     _require_length(view, trailer)
     _check_run(trailer, 0, len(trailer.crcs), view[: trailer.starts[-1]])
 
 
 def decode(data: Buffer, block: BlockId, data_key: bytes | None = None) -> memoryview:
-    """The verified payload of a whole object. That of a plain one is a view of `data`. Raises BlockCorrupt."""
+    """Verify a whole object and return its payload, which is a view of `data` for a plain object. Raises BlockCorrupt."""
     trailer, view = parse_trailer(data, block, data_key), memoryview(data)
     _require_length(view, trailer)
     return verify(trailer, 0, len(trailer.crcs), view[: trailer.starts[-1]])
 
 
 def parse_trailer(tail: Buffer, block: BlockId, data_key: bytes | None = None) -> Trailer:
-    """Parse the trailer at the end of `tail`. `data_key`: None if the block must be plain. Raises BlockCorrupt if the trailer
-    is damaged, belongs to another block, or does not match the key."""
+    """Parse the trailer at the end of `tail`. If `data_key` is None, the block must not be encrypted.
+
+    Raises BlockCorrupt if the trailer is damaged, belongs to another block, or does not match the key.
+    """
     trailer = _parse(tail, block)
     if data_key is None:
         if trailer.wrapped_key:
@@ -247,14 +258,17 @@ def parse_trailer(tail: Buffer, block: BlockId, data_key: bytes | None = None) -
 
 
 def segment_range(trailer: Trailer, first: int, count: int) -> tuple[int, int]:
-    """Offset and length in the object of `count` segments from number `first` on."""
+    """Return the (offset, length) in the object of `count` segments, starting at segment `first`."""
     start = trailer.starts[first]
     return start, trailer.starts[min(first + count, len(trailer.crcs))] - start
 
 
 def locate(tail: Buffer, size: int, first: int, count: int) -> tuple[int, int]:
-    """Like segment_range for a payload of `size` bytes, without a key. It does not verify the trailer at the end of `tail`: the
-    reader of the range does. Raises BlockCorrupt."""
+    """Return the (offset, length) of segments, like `segment_range`, from the unparsed trailer at the end of `tail`.
+
+    `size` is the payload's size. This needs no key, and leaves verifying the trailer to the reader of the range. Raises
+    BlockCorrupt.
+    """
     try:
         flags = FOOTER.unpack_from(tail, -FOOTER.size)[2]
         if not flags:
@@ -266,8 +280,10 @@ def locate(tail: Buffer, size: int, first: int, count: int) -> tuple[int, int]:
 
 
 def verify(trailer: Trailer, first: int, count: int, data: Buffer) -> memoryview:
-    """The payload of `count` stored segments from number `first` on, which are all of `data`. That of plain ones is a view of
-    `data`. Raises BlockCorrupt."""
+    """Verify `count` stored segments, starting at segment `first`, and return their payload.
+
+    `data` must hold exactly these segments. For a plain object, the result is a view of `data`. Raises BlockCorrupt.
+    """
     view, (start, length) = memoryview(data), segment_range(trailer, first, count)
     if len(view) != length:
         raise BlockCorrupt(f"{len(view)} bytes instead of {length} at {start}")
@@ -280,7 +296,7 @@ def verify(trailer: Trailer, first: int, count: int, data: Buffer) -> memoryview
 
 
 def prove(data: Buffer, block: BlockId) -> Proof:
-    """The digest and the hashes of a whole object. Raises BlockCorrupt."""
+    """Compute the digest and the segment hashes of a whole object. Raises BlockCorrupt."""
     trailer, view = _parse(data, block), memoryview(data)
     hashes = b"".join([blake3(view[start:end]).digest() for start, end in pairwise(trailer.starts)])
     return Proof(digest_of(trailer.encoded, hashes, block.size), hashes)
@@ -292,14 +308,20 @@ def digest_of(tail: bytes, hashes: bytes, payload_bytes: int) -> bytes:
 
 
 def plain_layout(tail: bytes, payload_bytes: int) -> Trailer | None:
-    """All that `verify_by_hashes` needs of a plain object's trailer, which the digest has confirmed. None for other objects."""
+    """Return a minimal Trailer for `verify_by_hashes` if the object is plain, and otherwise None.
+
+    `tail` must already have been checked against the block's digest.
+    """
     _, _, flags, *_ = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
     return None if flags else Trailer(payload_bytes, (), _plain_starts(payload_bytes), 0, b"", b"")
 
 
 def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, data: memoryview) -> memoryview:
-    """Like `verify`, but `data` only has to begin with the segments. The block's digest must have confirmed the trailer and the
-    hashes. Raises BlockCorrupt."""
+    """Verify segments against their hashes, and return their payload. Raises BlockCorrupt.
+
+    Unlike in `verify`, `data` may continue after the segments. The trailer and the hashes must already have been checked
+    against the block's digest.
+    """
     starts, base = trailer.starts, trailer.starts[first]
     for number in range(first, first + count):
         stored = data[starts[number] - base : starts[number + 1] - base]
@@ -312,7 +334,7 @@ def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, da
 
 
 def _check_run(trailer: Trailer, first: int, count: int, stored: memoryview) -> None:
-    """Check the segments' CRCs in one pass, because each call gives up the interpreter lock and must wait for it again."""
+    """Check the segments' CRCs with one call of crc32c, because each call releases and reacquires the interpreter lock."""
     starts, crcs = trailer.starts, trailer.crcs
     expected, end = crcs[first], min(first + count, len(crcs))
     if end > first + 1:
@@ -332,9 +354,9 @@ def _payload(trailer: Trailer, first: int, count: int, stored: memoryview) -> me
         return stored
     starts, base = trailer.starts, trailer.starts[first]
     payload = buffers.allocate(min(count * SEGMENT_BYTES, trailer.payload_bytes - first * SEGMENT_BYTES))
-    for number, at in enumerate(range(0, len(payload), SEGMENT_BYTES), first):
+    for number, offset in enumerate(range(0, len(payload), SEGMENT_BYTES), first):
         _decode_into(
-            trailer, number, stored[starts[number] - base : starts[number + 1] - base], payload[at : at + SEGMENT_BYTES]
+            trailer, number, stored[starts[number] - base : starts[number + 1] - base], payload[offset : offset + SEGMENT_BYTES]
         )
     return payload.toreadonly()
 
@@ -370,7 +392,7 @@ def _parse(tail: Buffer, block: BlockId) -> Trailer:
     flags, stored, data = _footer(tail, size)
     identity_at = len(data) - FOOTER.size - IDENTITY.size
     if data[identity_at : -FOOTER.size] != _identity(block):
-        raise BlockCorrupt(_foreign(data, identity_at, block))
+        raise BlockCorrupt(_wrong_block_message(data, identity_at, block))
     starts, wrapped_key = _plain_starts(size), b""
     if flags:
         lengths = struct.unpack_from(f"<{count}I", data, count * _CRC_BYTES)
@@ -387,21 +409,21 @@ def _footer(tail: Buffer, size: int) -> _Footer:
     """Parse and check the footer of an object with a payload of `size` bytes."""
     if len(tail) < FOOTER.size:
         raise BlockCorrupt(f"the trailer is {len(tail)} bytes long, not {trailer_bytes(size)}")
-    magic, version, flags, segment_log2, hash_kind, stored, raw, crc = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
+    magic, version, flags, segment_log2, hash_kind, stored, stated_size, crc = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
     if magic != MAGIC:
         raise BlockCorrupt("this is not a block, or its end is cut off: the magic number is missing")
     if version == REFERENCE_VERSION:
         raise BlockCorrupt("the object is a reference to an imported object, but it is damaged or does not belong here")
     if version not in _FLAGS:
-        known = " or ".join(map(str, _FLAGS))
+        versions = " or ".join(map(str, _FLAGS))
         raise BlockCorrupt(
-            f"the object has format version {version}, and this keelfs reads version {known}; use the keelfs that wrote it"
+            f"the object has format version {version}, and this keelfs reads version {versions}; use the keelfs that wrote it"
         )
     if flags not in _FLAGS[version] or segment_log2 != _SEGMENT_LOG2 or hash_kind != _BLAKE3:
-        found = f"flags {flags:#x}, segments 2**{segment_log2}, hashes of kind {hash_kind}"
-        raise BlockCorrupt(f"damaged, or written by a newer KeelFS: {found}")
-    if raw != size:
-        raise BlockCorrupt(f"the payload is said to be {raw} bytes long, not {size}")
+        details = f"flags {flags:#x}, segments 2**{segment_log2}, hashes of kind {hash_kind}"
+        raise BlockCorrupt(f"damaged, or written by a newer KeelFS: {details}")
+    if stated_size != size:
+        raise BlockCorrupt(f"the payload is said to be {stated_size} bytes long, not {size}")
     length = trailer_bytes(size, flags)
     data = bytes(tail[-length:])
     if len(data) != length or crc32c(data[:-_CRC_BYTES]) != crc:
@@ -422,7 +444,7 @@ def _digest(volume: str) -> bytes:
     return hashlib.sha256(volume.encode()).digest()[:16]
 
 
-def _foreign(data: bytes, at: int, block: BlockId) -> str:
-    volume, slice_id, number = IDENTITY.unpack_from(data, at)
-    whose = "" if volume == _digest(block.volume) else " of another volume"
-    return f"the object holds block {number} of slice {slice_id}{whose}, not block {block.number} of slice {block.slice}"
+def _wrong_block_message(data: bytes, offset: int, block: BlockId) -> str:
+    volume, slice_id, number = IDENTITY.unpack_from(data, offset)
+    volume_note = "" if volume == _digest(block.volume) else " of another volume"
+    return f"the object holds block {number} of slice {slice_id}{volume_note}, not block {block.number} of slice {block.slice}"

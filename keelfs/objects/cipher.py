@@ -35,7 +35,7 @@ def unwrap(outer: bytes, wrapped: bytes) -> bytes | None:
 
 
 class Cipher:
-    """Encrypts numbered messages. The number is the nonce, so **a key must never encrypt two messages with one number**.
+    """Encrypts numbered messages. The number is the nonce, so **a key must never encrypt two messages with the same number**.
     `context` is authenticated with each message. Thread-safe."""
 
     __slots__ = ("_aead", "_context", "_invalid")

@@ -25,8 +25,10 @@ class VerifiedSegments(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Codec:
-    """Encodes and decodes a volume's blocks. A mount updates the fields when the volume's settings change. Any thread may call
-    the methods. They raise BlockCorrupt, or FsError with ENOKEY if this process lacks the block's key."""
+    """Encodes and decodes a volume's blocks. A mount updates the fields when the volume's settings change.
+
+    The methods are thread-safe. They raise BlockCorrupt, or FsError (ENOKEY) if this process lacks the block's key.
+    """
 
     compression: Compression | None = None  # of new objects; None if the volume never had any
     data_key: Callable[[BlockId], bytes | None] | None = None  # of an encrypted volume; returns None for its plain blocks
@@ -44,7 +46,7 @@ class Codec:
         return self.key_of(block_id) is None
 
     def encode(self, payload: Buffer, block_id: BlockId, backing: memoryview | None = None) -> memoryview:
-        """Encode a payload as an object. `backing`: see block.encode."""
+        """Encode a payload as an object. See `block.encode` for `backing`."""
         key = self.key_of(block_id)
         if key is None and self.is_encrypted:
             raise FsError(errno.ENOKEY, f"slice {block_id.slice} is older than the volume's encryption; mount the volume again")
@@ -79,8 +81,10 @@ class Codec:
         count: int,
         trailer: Trailer | None = None,
     ) -> VerifiedSegments | None:
-        """Read and verify `count` segments from number `first` on, and the trailer unless it is known. `get` takes an offset
-        and a length, like ObjectStore.get. Returns None if `get` does."""
+        """Read and verify `count` segments, starting at segment `first`. The trailer is read too, unless it is given.
+
+        `get` takes an offset and a length, like ObjectStore.get. Returns None if `get` returns None.
+        """
         if trailer is None:
             tail = get(*self.trailer_range(block_id.size))
             if tail is None:
@@ -90,15 +94,17 @@ class Codec:
         return None if data is None else VerifiedSegments(block.verify(trailer, first, count, data), data, trailer)
 
     def encode_inline(self, payload: bytes) -> bytes:
-        """What a commit may carry into the metadata."""
+        """Return inline data as it is stored in the metadata: encrypted if the volume is, and otherwise unchanged."""
         if self.key_by_id is None:
             return payload
         key_id = self.newest_key_id
         return inline.encrypt(payload, key_id, self.key_by_id(key_id))
 
     def inline(self, stored: bytes) -> bytes:
-        """The payload of an inline slice. Raises FsError: EIO if it was changed. On the event loop, ENOKEY may only mean that
-        the key has not been read yet; `await_inline` reads it."""
+        """Return the payload of an inline slice. Raises FsError (EIO) if it was tampered with.
+
+        On the event loop, ENOKEY may just mean that the key has not been loaded yet. `await_inline` loads it.
+        """
         if self.key_by_id is None or not (key_id := inline.key_id_of(stored)):
             return stored
         payload = inline.decrypt(stored, self.key_by_id(key_id))
@@ -107,6 +113,7 @@ class Codec:
         return payload
 
     async def await_inline(self, stored: bytes) -> bytes:
+        """Return the payload of an inline slice, and load its key in a thread if necessary."""
         try:
             return self.inline(stored)
         except FsError:

@@ -22,7 +22,7 @@ class Compression(StrEnum):
 
 
 class _Zstd(threading.local):
-    """A context is expensive to create, and only one thread may use it."""
+    """Per-thread zstd contexts. A context is expensive to create, and is not thread-safe."""
 
     def __init__(self) -> None:
         self.packer = zstandard.ZstdCompressor(_ZSTD_LEVEL, write_content_size=True)
@@ -52,9 +52,9 @@ def compress(method: Compression, data: Buffer) -> bytes:
 
 
 def decompress(method: Compression, data: Buffer, size: int) -> bytes | None:
-    """The original `size` bytes, or None if `data` does not hold as many. Never allocates more."""
+    """Decompress `data`, or return None unless that yields exactly `size` bytes. Never allocates more than `size`."""
     try:
-        found = _UNPACK[method](data, size) if method in _UNPACK else b""
+        payload = _UNPACK[method](data, size) if method in _UNPACK else b""
     except (lz4.block.LZ4BlockError, zstandard.ZstdError):
         return None
-    return found if len(found) == size else None
+    return payload if len(payload) == size else None

@@ -21,19 +21,22 @@ class CopyOutcome(enum.Enum):
 
 
 def copy_block(
-    source: ObjectStore, target: ObjectStore, key: str, wanted: BlockId, pace: Pace, *, deep: bool = False
+    source: ObjectStore, target: ObjectStore, key: str, block_id: BlockId, pace: Pace, *, deep: bool = False
 ) -> CopyOutcome:
-    """Copy a block's object unless `target` has it. `deep`: verify an existing copy by reading it. Raises ObjectStoreError."""
+    """Copy a block's object unless `target` has it. Raises ObjectStoreError.
+
+    With `deep`, an existing copy is read and verified, and replaced if it is damaged.
+    """
     try:
-        if holds(target, key, wanted.size) and (not deep or _is_whole(target, key, wanted, pace)):
+        if holds(target, key, block_id.size) and (not deep or _is_intact(target, key, block_id, pace)):
             return CopyOutcome.THERE
     except ObjectArchived:
         return CopyOutcome.ARCHIVED
-    pace.take(wanted.size)
+    pace.take(block_id.size)
     for _ in range(2):  # the damage may have happened in transit
         try:
             data = source.get(key)
-            reference.check(data, wanted)
+            reference.check(data, block_id)
         except ObjectMissing:
             return CopyOutcome.MISSING
         except ObjectArchived:
@@ -45,10 +48,10 @@ def copy_block(
     return CopyOutcome.DAMAGED
 
 
-def _is_whole(store: ObjectStore, key: str, wanted: BlockId, pace: Pace) -> bool:
-    pace.take(wanted.size)
+def _is_intact(store: ObjectStore, key: str, block_id: BlockId, pace: Pace) -> bool:
+    pace.take(block_id.size)
     try:
-        reference.check(store.get(key), wanted)
+        reference.check(store.get(key), block_id)
     except block.BlockCorrupt:
         return False
     return True

@@ -1,4 +1,4 @@
-"""Measures durations: in histograms, of work that is still under way, and of requests to the object store."""
+"""Measures the durations of transfers in progress and of requests to the object store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def message(durations: Durations) -> report_pb2.Latency:
 
 def messages(histograms: Mapping[str, Durations]) -> dict[str, report_pb2.Latency]:
     """Convert the histograms that are not empty to messages."""
-    return {name: message(one) for name, one in histograms.items() if any(one.counts)}
+    return {name: message(histogram) for name, histogram in histograms.items() if any(histogram.counts)}
 
 
 class Waits:
@@ -47,7 +47,7 @@ class Waits:
             self._busy_before_s += self._clock() - self._busy_since_s
 
     def busy_s(self, now_s: float) -> float:
-        """A clock that runs only while a transfer is under way."""
+        """Return the total time during which at least one transfer was in progress."""
         return self._busy_before_s + now_s - self._busy_since_s if self._began_s else self._busy_before_s
 
     def longest_s(self, now_s: float) -> float:
@@ -63,7 +63,7 @@ class StoreMeter:
         self._errors: Counter[str] = Counter()
 
     def timed(self, operation: str, call: Callable[[], T]) -> T:
-        """Make one attempt. `operation`: one of STORE_OPERATIONS."""
+        """Run `call` as one timed attempt of `operation`, which is one of STORE_OPERATIONS."""
         began_s = time.monotonic()
         try:
             result = call()

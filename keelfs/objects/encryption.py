@@ -2,7 +2,7 @@
 
 **A slice's number decides its data key.** Each data key applies from the slice number that the volume had reached when the key
 was added. Slices before the first key are plain. So a reader learns from the metadata how a block must be encrypted, and never
-from the object: nobody can pass off a plain object, or one with an older key.
+from the object: an attacker cannot substitute a plain object, or one with an older key.
 """
 
 from __future__ import annotations
@@ -20,8 +20,11 @@ _NEVER: Final = 1 << ORIGIN_SHIFT
 
 @dataclass(frozen=True, slots=True)
 class DataKey:
-    """A wrapped data key. `first`: its first slice, by the uuid of the volume that wrote it; the metadata service replaces None
-    with its next slice number. A volume that is not listed was loaded from a dump later, and has always used the key."""
+    """A wrapped data key.
+
+    `first` maps the uuid of a writing volume to the first slice that uses the key. The metadata service replaces None with its
+    next slice number. A volume that is not listed was loaded from a dump later, and has always used the key.
+    """
 
     id: str
     wrapped: bytes
@@ -30,62 +33,78 @@ class DataKey:
 
 @dataclass(frozen=True, slots=True)
 class Encryption:
-    """A volume's encryption. `serial` lets only one of two concurrent changes take effect. `key_id`: of the volume key."""
+    """A volume's encryption setting.
+
+    `serial` lets only one of two concurrent changes take effect. `key_id` is the ID of the volume key.
+    """
 
     serial: int = 0
     key_id: str = ""
     data_keys: tuple[DataKey, ...] = ()  # oldest first
 
     @classmethod
-    def parse(cls, found: Any) -> Encryption:
+    def parse(cls, setting: Any) -> Encryption:
         """Parse the `encryption` of a volume's settings. Raises ValueError."""
         try:
             data_keys = tuple(
-                DataKey(str(one["id"]), bytes.fromhex(one["wrapped"]), {uuid: int(at) for uuid, at in one["first"].items()})
-                for one in found["data_keys"]
+                DataKey(
+                    str(entry["id"]),
+                    bytes.fromhex(entry["wrapped"]),
+                    {uuid: int(slice_id) for uuid, slice_id in entry["first"].items()},
+                )
+                for entry in setting["data_keys"]
             )
-            if not data_keys or any(len(one.wrapped) != cipher.WRAPPED_BYTES for one in data_keys):
+            if not data_keys or any(len(data_key.wrapped) != cipher.WRAPPED_BYTES for data_key in data_keys):
                 raise ValueError("no data key, or one of a wrong length")
-            return cls(int(found["serial"]), str(found["key_id"]), data_keys)
+            return cls(int(setting["serial"]), str(setting["key_id"]), data_keys)
         except (AttributeError, KeyError, TypeError, OverflowError) as error:
             raise ValueError("a field is missing or has a wrong type") from error
 
     def describe(self) -> dict[str, object]:
         """The JSON object for the volume's settings."""
-        data_keys = [{"id": one.id, "wrapped": one.wrapped.hex(), "first": dict(one.first)} for one in self.data_keys]
+        data_keys = [
+            {"id": data_key.id, "wrapped": data_key.wrapped.hex(), "first": dict(data_key.first)} for data_key in self.data_keys
+        ]
         return {"serial": self.serial, "key_id": self.key_id, "data_keys": data_keys}
 
     def key_of(self, volume: str, slice_id: int) -> DataKey | None:
-        """The key of a slice that the volume with this uuid wrote; None if the slice is plain. `slice_id`: without an
-        origin."""
-        return next((one for one in reversed(self.data_keys) if slice_id >= (one.first.get(volume) or 0)), None)
+        """Return the data key of a slice that the volume with this uuid wrote, or None if the slice is plain.
+
+        `slice_id` must not include an origin.
+        """
+        return next((data_key for data_key in reversed(self.data_keys) if slice_id >= (data_key.first.get(volume) or 0)), None)
 
     def unwrap(self, volume_keys: Sequence[bytes], source: object) -> dict[str, bytes]:
-        """All data keys, by id. `source`: of the volume keys, for messages. Raises KeyUnusable."""
+        """Return all unwrapped data keys, by ID. Raises KeyUnusable.
+
+        `source` names where the volume keys came from, for error messages.
+        """
         by_id = {key_id(key): key for key in volume_keys}
         if self.data_keys and self.key_id not in by_id:
             raise KeyUnusable(
                 f"wrong key: the volume needs the key with the ID {self.key_id}, and {source} has only {', '.join(by_id)}. "
                 "Add the needed key as a further line. If it is lost, the data cannot be recovered"
             )
-        opened = {}
-        for one in self.data_keys:
-            key = cipher.unwrap(by_id[self.key_id], one.wrapped)
-            if key is None or key_id(key) != one.id:
+        unwrapped = {}
+        for data_key in self.data_keys:
+            key = cipher.unwrap(by_id[self.key_id], data_key.wrapped)
+            if key is None or key_id(key) != data_key.id:
                 raise KeyUnusable(
-                    f"the volume key is right, but data key {one.id} in the volume's settings is damaged; restore the metadata "
-                    "from a backup"
+                    f"the volume key is right, but data key {data_key.id} in the volume's settings is damaged; "
+                    "restore the metadata from a backup"
                 )
-            opened[one.id] = key
-        return opened
+            unwrapped[data_key.id] = key
+        return unwrapped
 
     def rotated(self, volume_keys: Sequence[bytes], source: object, renew: ObjectNames | None = None) -> Encryption:
-        """The next setting, with all data keys wrapped by the first of the volume keys. `renew`: add a data key for the future
-        slices of the volume with these names. Raises KeyUnusable."""
-        opened = self.unwrap(volume_keys, source)
-        keys = [(opened[one.id], one.first) for one in self.data_keys]
+        """Return the next setting, with all data keys wrapped by the first volume key. Raises KeyUnusable.
+
+        If `renew` is given, a new data key is added for the future slices of the volume that it describes.
+        """
+        unwrapped = self.unwrap(volume_keys, source)
+        keys = [(unwrapped[data_key.id], data_key.first) for data_key in self.data_keys]
         if renew is not None:
-            keys.append((cipher.new_key(), {**{one.uuid: _NEVER for one in renew.origins.values()}, renew.uuid: None}))
+            keys.append((cipher.new_key(), {**{origin.uuid: _NEVER for origin in renew.origins.values()}, renew.uuid: None}))
         outer = volume_keys[0]
         data_keys = tuple(DataKey(key_id(key), cipher.wrap(outer, key), first) for key, first in keys)
         return Encryption(self.serial + 1, key_id(outer), data_keys)

@@ -6,7 +6,7 @@ once, only the session to which a number was allocated can add its slice to a fi
 it. So it does not matter what happens between reading the metadata and the removal. docs/internals/objects.md has the full
 argument.
 
-When in doubt, nothing is removed. The listing is read completely before the first removal, and any error ends the collection.
+When in doubt, nothing is removed. The listing is read completely before the first removal, and any error aborts the collection.
 The metadata is read again after the listing, before anything is removed. Unknown objects are reported and left alone.
 """
 
@@ -41,7 +41,7 @@ class ObjectKind(enum.StrEnum):
 
 
 class SliceSet:
-    """A set for numbers that lie close together. It takes one bit for each: 8 KiB for 65,536 neighbours."""
+    """A paged bitmap for sets of numbers that lie close together. Each page of 65,536 numbers takes 8 KiB."""
 
     def __init__(self, numbers: Iterable[int] = ()) -> None:
         self._pages: dict[int, bytearray] = {}
@@ -56,14 +56,14 @@ class SliceSet:
             page[number >> 3 & (1 << _PAGE_BITS - 3) - 1] |= 1 << (number & 7)
 
     def __or__(self, other: SliceSet) -> SliceSet:
-        both = SliceSet()
+        union = SliceSet()
         for number in self._pages.keys() | other._pages.keys():
             bits = int.from_bytes(self._pages.get(number, b"")) | int.from_bytes(other._pages.get(number, b""))
-            both._pages[number] = bytearray(bits.to_bytes(1 << _PAGE_BITS - 3))
-        return both
+            union._pages[number] = bytearray(bits.to_bytes(1 << _PAGE_BITS - 3))
+        return union
 
     def firsts(self) -> list[int]:
-        """Where each group of neighbours begins."""
+        """Return the first number of each allocated page."""
         return [page << _PAGE_BITS for page in self._pages]
 
     def __contains__(self, number: int) -> bool:
@@ -72,8 +72,11 @@ class SliceSet:
 
 
 def is_kept(slice_id: int, kept_below: int) -> bool:
-    """Whether a listed backup may need a slice, if it may need the volume's own slices below this number. A slice that came
-    with a dump is older than any backup of its volume."""
+    """Return whether a listed backup may need a slice.
+
+    Backups may need the volume's own slices below `kept_below`. They may also need any slice that came with a dump, because
+    such a slice is older than every backup of its volume.
+    """
     return slice_id < kept_below or bool(kept_below and slice_id >> ORIGIN_SHIFT)
 
 
@@ -84,11 +87,11 @@ class Needed(NamedTuple):
     pending_deletions: SliceSet
     allocated: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
     next_slice: int  # numbers from here on were not issued yet
-    origin: int = 0  # `kind` is asked about the objects of this adopted origin, to which nobody adds any more
+    origin: int = 0  # if not 0, `kind` classifies the objects of this adopted origin, which gets no new slices
     kept_below: int = 0  # see `is_kept`
 
     def joined(self, other: Needed) -> Needed:
-        """What either of two Raft groups needs."""
+        """Return the union of the slices that two Raft groups need."""
         allocated: list[tuple[int, int]] = []
         for first, last in sorted([*self.allocated, *other.allocated]):
             if allocated and first <= allocated[-1][1]:
@@ -109,8 +112,8 @@ class Needed(NamedTuple):
             return ObjectKind.LIVE
         if slice_id in self.pending_deletions:
             return ObjectKind.QUEUED
-        at = bisect_left(self.allocated, slice_id, key=itemgetter(1))
-        if at < len(self.allocated) and self.allocated[at][0] <= slice_id:
+        index = bisect_left(self.allocated, slice_id, key=itemgetter(1))
+        if index < len(self.allocated) and self.allocated[index][0] <= slice_id:
             return ObjectKind.WRITING
         return ObjectKind.LEAKED if self.origin or 0 < slice_id < self.next_slice else ObjectKind.UNKNOWN
 
@@ -121,7 +124,7 @@ class ObjectCount(NamedTuple):
 
 
 class Leaked(Protocol):
-    """A list, or a file that stands for one."""
+    """A collection of leaked objects: a list, or a file-backed equivalent."""
 
     def append(self, info: ObjectInfo, /) -> None: ...
 
@@ -139,19 +142,22 @@ class GarbageReport(NamedTuple):
 
 
 def joined(findings: Sequence[GarbageReport]) -> GarbageReport:
-    """The counts and unknown names of several prefixes."""
-    counts = {kind: ObjectCount(*map(sum, zip(*[one.counts[kind] for one in findings], strict=True))) for kind in ObjectKind}
-    return GarbageReport(counts, [], [name for one in findings for name in one.unknown][:UNKNOWN_SHOWN])
+    """Merge the counts and unknown names of several reports. The lists of leaked objects are dropped."""
+    counts = {
+        kind: ObjectCount(*map(sum, zip(*[report.counts[kind] for report in findings], strict=True))) for kind in ObjectKind
+    }
+    return GarbageReport(counts, [], [name for report in findings for name in report.unknown][:UNKNOWN_SHOWN])
 
 
 class Keys(NamedTuple):
-    """The keys above `after`, up to `last`. An empty one is no limit."""
+    """The range of keys with `after` < key <= `last`. An empty bound means no limit."""
 
     after: str = ""
     last: str = ""
 
 
-#: Plain data: the kind, a number of objects, their bytes; for a single object that is reported, also its key and time.
+#: (kind, number of objects, bytes, key, modification time), as plain data. The last two are set only for an object that is
+#: reported individually.
 Tally = tuple[str, int, int, str, float]
 
 
@@ -160,31 +166,34 @@ UNKNOWN_SHOWN: Final = 20
 
 def slice_of(volume: str, key: str) -> int | None:
     """The slice that an object with this name belongs to, or None."""
-    found = _NAME.fullmatch(key.rpartition("/")[2])
-    if found is None:
+    match = _NAME.fullmatch(key.rpartition("/")[2])
+    if match is None:
         return None
-    slice_id, index, size = map(int, found.groups())
+    slice_id, index, size = map(int, match.groups())
     if slice_id >> ORIGIN_SHIFT or object_key(volume, slice_id, index, size) != key:
         return None
     return slice_id
 
 
-def divided(volume: str, needed: Needed, parts: int) -> list[Keys]:
-    """At most `parts` ranges that cover all keys. Each has about equally many of the used folders of a million numbers."""
-    own = [first & (1 << ORIGIN_SHIFT) - 1 for first in needed.used.firsts() if first >> ORIGIN_SHIFT == needed.origin]
-    names = sorted({object_key(volume, first, 0, 0).rsplit("/", 2)[0] + "/" for first in own})
+def split_keys(volume: str, needed: Needed, parts: int) -> list[Keys]:
+    """Split a volume's keys into at most `parts` ranges.
+
+    Each range gets about the same number of used folders, where a folder holds a million slice numbers.
+    """
+    page_starts = [first & (1 << ORIGIN_SHIFT) - 1 for first in needed.used.firsts() if first >> ORIGIN_SHIFT == needed.origin]
+    names = sorted({object_key(volume, first, 0, 0).rsplit("/", 2)[0] + "/" for first in page_starts})
     step = max(-(-len(names) // parts), 1)
     return list(starmap(Keys, pairwise(["", *names[step::step], ""])))
 
 
 def survey(store: ObjectStore, volume: str, needed: Needed, before_s: float, part: Keys) -> Iterator[Tally]:
-    """Classify the objects in a range. Those that were written after `before_s` are young. Raises ObjectStoreError."""
+    """Classify the objects in a range. Unneeded objects written after `before_s` count as young. Raises ObjectStoreError."""
     objects, sizes = dict.fromkeys(ObjectKind, 0), dict.fromkeys(ObjectKind, 0)
-    shown = 0
-    for info, kind in _judged(store, volume, needed, part):
+    unknown_count = 0
+    for info, kind in _classify(store, volume, needed, part):
         if kind is ObjectKind.LEAKED and info.modified_s > before_s:
             kind = ObjectKind.YOUNG
-        if kind is ObjectKind.LEAKED or (kind is ObjectKind.UNKNOWN and (shown := shown + 1) <= UNKNOWN_SHOWN):
+        if kind is ObjectKind.LEAKED or (kind is ObjectKind.UNKNOWN and (unknown_count := unknown_count + 1) <= UNKNOWN_SHOWN):
             yield kind.value, 1, info.size, info.key, info.modified_s
         else:
             objects[kind] += 1
@@ -192,8 +201,8 @@ def survey(store: ObjectStore, volume: str, needed: Needed, before_s: float, par
     yield from [(kind.value, objects[kind], sizes[kind], "", 0.0) for kind in ObjectKind]
 
 
-def added_up(tallies: Iterable[Tally], leaked: Leaked) -> GarbageReport:
-    """The result of all ranges. `leaked` must be empty."""
+def sum_tallies(tallies: Iterable[Tally], leaked: Leaked) -> GarbageReport:
+    """Combine the tallies of all ranges into a report. Leaked objects are appended to `leaked`, which must start empty."""
     counts, unknown = dict.fromkeys(ObjectKind, ObjectCount()), list[str]()
     for name, objects, size, key, modified_s in tallies:
         kind = ObjectKind(name)
@@ -205,13 +214,13 @@ def added_up(tallies: Iterable[Tally], leaked: Leaked) -> GarbageReport:
     return GarbageReport(counts, leaked, unknown[:UNKNOWN_SHOWN])
 
 
-def _judged(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iterator[tuple[ObjectInfo, ObjectKind]]:
+def _classify(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iterator[tuple[ObjectInfo, ObjectKind]]:
     shared = sharing.last_shared(store, volume)
     if part.after and isinstance(store, Seekable):
-        listed = store.list_after(f"{volume}/", part.after)
+        listing = store.list_after(f"{volume}/", part.after)
     else:
-        listed = dropwhile(lambda info: info.key <= part.after, store.list(f"{volume}/"))
-    for info in takewhile(lambda info: info.key <= part.last, listed) if part.last else listed:
+        listing = dropwhile(lambda info: info.key <= part.after, store.list(f"{volume}/"))
+    for info in takewhile(lambda info: info.key <= part.last, listing) if part.last else listing:
         if (slice_id := slice_of(volume, info.key)) is not None:
             yield info, ObjectKind.LIVE if slice_id <= shared else needed.kind(slice_id)
         elif not sharing.is_note(info.key):  # a note is not data: it records who uses the objects
@@ -224,21 +233,22 @@ def _judged(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iter
 def remove(
     store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metadata: Callable[[], Needed]
 ) -> Iterator[ObjectCount]:
-    """Remove the objects that were found to be leaked, in batches. Yields the total so far. `metadata` must read all metadata
-    again, consistently and as of a moment after the call, or raise. Objects that it needs after all stay: that would be a bug,
-    but must not lose data. Raises ObjectStoreError."""
+    """Remove leaked objects in batches, and yield the running total. Raises ObjectStoreError.
+
+    `metadata` must read all metadata again, consistently and as of a moment after the call, or raise. Objects that turn out to
+    be needed are kept: that would indicate a bug, but it must not lose data.
+    """
     needed, shared = metadata(), sharing.last_shared(store, volume)
     confirmed = (info for info in leaked if _is_leaked(volume, info.key, needed, shared))
-    gone = ObjectCount()
+    removed = ObjectCount()
     while batch := list(islice(confirmed, _BATCH)):
         store.delete([info.key for info in batch])
-        gone = ObjectCount(gone.objects + len(batch), gone.bytes + sum(info.size for info in batch))
-        yield gone
+        removed = ObjectCount(removed.objects + len(batch), removed.bytes + sum(info.size for info in batch))
+        yield removed
 
 
 def _is_leaked(volume: str, key: str, needed: Needed, shared: int) -> bool:
     slice_id = slice_of(volume, key)
-    return slice_id is None or (
-        slice_id > shared and needed.kind(slice_id) is ObjectKind.LEAKED
-        # Without a slice: an interrupted upload.
-    )
+    if slice_id is None:  # the leftover of an interrupted upload
+        return True
+    return slice_id > shared and needed.kind(slice_id) is ObjectKind.LEAKED

@@ -1,8 +1,8 @@
-"""Finds out from a listing which slices are complete in a store. Takes a few bits for most slices, and about 100 bytes for one
-whose blocks are all full.
+"""Determines from a listing which slices are complete in a store.
 
-A slice's size determines the names of its objects, and a listing has the objects of one slice in a row. If the last block is
-short, the slice ends there. If it is full, the number of blocks is kept, to be compared with the size.
+A slice's size determines the names of its objects, and these are adjacent in a listing. If the last block is short, the slice
+ends there, and recording it takes a few bits. If all blocks are full, their number is kept, to be compared with the size, which
+takes about 100 bytes.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from keelfs.objects.object_store import ObjectInfo
 class Inventory:
     """The complete slices below one prefix. Objects of an impossible length are incomplete and do not count."""
 
-    def __init__(self, prefix: str, block_bytes: int, found: Iterable[ObjectInfo], *, compressed: bool = False) -> None:
+    def __init__(self, prefix: str, block_bytes: int, listing: Iterable[ObjectInfo], *, compressed: bool = False) -> None:
         self._block_bytes = block_bytes
         self._compressed = compressed
-        self._ended = SliceSet()
+        self._complete = SliceSet()
         self._full: dict[int, int] = {}  # slice -> blocks, all of them full
-        for slice_id, objects in groupby(found, lambda info: slice_of(prefix, info.key)):
+        for slice_id, objects in groupby(listing, lambda info: slice_of(prefix, info.key)):
             if slice_id is not None:
-                self._take(slice_id, objects)
+                self._add_slice(slice_id, objects)
 
-    def _take(self, slice_id: int, objects: Iterable[ObjectInfo]) -> None:
+    def _add_slice(self, slice_id: int, objects: Iterable[ObjectInfo]) -> None:
         sizes: dict[int, int] = {}
         for info in objects:
             size = payload_bytes(info.key)
@@ -38,10 +38,10 @@ class Inventory:
         if not sizes or sizes.keys() != set(range(last + 1)) or any(sizes[index] != self._block_bytes for index in range(last)):
             return
         if sizes.get(last, 0) < self._block_bytes:
-            self._ended.update((slice_id,))
+            self._complete.update((slice_id,))
         else:
             self._full[slice_id] = last + 1
 
     def has(self, slice_id: int, size: int) -> bool:
         """Whether the store has all objects of a slice of `size` bytes. `slice_id`: without the origin."""
-        return slice_id in self._ended or self._full.get(slice_id, 0) * self._block_bytes == size
+        return slice_id in self._complete or self._full.get(slice_id, 0) * self._block_bytes == size

@@ -1,6 +1,6 @@
 """Reads volume keys from a file, from the environment, or from a command that asks a key service.
 
-All three give the same text: one key on each line, as 64 hex digits or in base64. No message quotes that text.
+All three use the same format: one key on each line, as 64 hex digits or in base64. Error messages never quote the input.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ COMMAND_S: Final = 30.0
 _TEXT_MAX: Final = 64 << 10
 _HEX: Final = re.compile(rb"[0-9a-fA-F]{64}")
 _BASE64: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
-_ENDS_IN_KEY: Final = re.compile(rb"/([0-9a-fA-F]{64}|[A-Za-z0-9+/]{40,43}=)$")  # a path loses doubled slashes
+_ENDS_IN_KEY: Final = re.compile(rb"/([0-9a-fA-F]{64}|[A-Za-z0-9+/]{40,43}=)$")  # 40 to 43, because a path collapses "//"
 _PR_SET_DUMPABLE: Final = 4
 
 
@@ -38,13 +38,16 @@ class KeyUnusable(ClientError):
 
 
 def key_id(key: bytes) -> str:
-    """A public name for a key."""
+    """Return a key's ID: 16 hex digits that are safe to publish."""
     return hmac.digest(key, b"KeelFS key id", "sha256")[:8].hex()
 
 
 def forbid_core_dumps() -> None:
-    """Disable core dumps, which would hold keys and data. The limit alone does not stop a program in kernel.core_pattern."""
-    import ctypes  # here: every command imports this module, and few have a key
+    """Disable core dumps, which would contain keys and data.
+
+    RLIMIT_CORE alone has no effect if kernel.core_pattern pipes to a program, so the process is also marked as not dumpable.
+    """
+    import ctypes  # imported lazily: every command imports this module, and few have a key
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
@@ -52,20 +55,25 @@ def forbid_core_dumps() -> None:
 
 @dataclass(frozen=True, slots=True)
 class KeySource:
-    """A `file`, else a `command`, else the `text` itself."""
+    """A source of volume keys: `file` if set, otherwise `command` if set, otherwise `text`."""
 
     file: str = ""
     command: str = ""
     text: bytes = field(default=b"", repr=False)
-    directory: str = os.curdir  # in which the command runs, while it exists
-    is_variable: bool = False  # `text` is from the environment, whose file may have newer keys
+    directory: str = os.curdir  # the command's working directory, if it still exists
+    is_variable: bool = False  # `text` came from KEELFS_KEY, so a reloaded credentials file may have newer keys
 
     def __str__(self) -> str:
         return self.file or ("the output of the key command" if self.command else KEY_VARIABLE)
 
     def read(self) -> list[bytes]:
         """Read at least one key. The first is the one to encrypt with. Blocks, and raises KeyUnusable."""
-        text = self._of_file() if self.file else self._of_command() if self.command else self.text
+        if self.file:
+            text = self._of_file()
+        elif self.command:
+            text = self._of_command()
+        else:
+            text = self.text
         if self.is_variable:
             text = current_credentials().get(KEY_VARIABLE, "").encode() or text
         keys = []
@@ -90,7 +98,7 @@ class KeySource:
                     raise KeyUnusable(f"the key file {self} is open to other users; run: chmod 600 {shlex.quote(self.file)}")
                 return file.read(_TEXT_MAX)
         except OSError as error:
-            if _ENDS_IN_KEY.search(os.fsencode(self.file)):  # the message goes to logs
+            if _ENDS_IN_KEY.search(os.fsencode(self.file)):  # keep the name out of the message, which is logged
                 raise KeyUnusable(
                     f"cannot read the key file: {error.strerror}. Its name looks like a key; give the name of a file, or put "
                     f"the key into {KEY_VARIABLE}"
@@ -100,7 +108,7 @@ class KeySource:
     def _of_command(self) -> bytes:
         """Run the key command, and return its output. Its own messages go to this process's standard error."""
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 ["/bin/sh", "-c", self.command],
                 cwd=self.directory if os.access(self.directory, os.X_OK) else None,
                 stdin=subprocess.DEVNULL,
@@ -112,6 +120,6 @@ class KeySource:
             raise KeyUnusable(f"the key command did not end within {COMMAND_S:g} s; check the key service") from None
         except OSError as error:
             raise KeyUnusable(f"cannot run the key command: {error.strerror}") from error
-        if done.returncode:
-            raise KeyUnusable(f"the key command failed with exit code {done.returncode}; run it by hand to see why")
-        return done.stdout
+        if process.returncode:
+            raise KeyUnusable(f"the key command failed with exit code {process.returncode}; run it by hand to see why")
+        return process.stdout

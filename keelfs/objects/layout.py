@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from keelfs.objects.block import BlockId
 from keelfs.objects.slices import CHUNK_BYTES, SliceExtent
 
-#: The bits of a slice's number from this one on are its origin (keelfs/core/model.py).
+#: The bits of a slice number at and above this position hold its origin (keelfs/core/model.py).
 ORIGIN_SHIFT: Final = 48
 _pos: Final = attrgetter("pos")
 _BLOCK_KEY: Final = re.compile(r"([^/]+)/chunks/\d+/\d+/(\d{1,15})_(\d{1,9})_(\d{1,9})", re.ASCII)
@@ -64,14 +64,14 @@ def chunk_ranges(offset: int, size: int) -> Iterator[ChunkRange]:
 def extent_ranges(extents: Sequence[SliceExtent], pos: int, length: int) -> Iterator[ExtentRange]:
     """Divide a range of a chunk by its (sorted, disjoint) extents and the holes between them, in order."""
     end = pos + length
-    at = max(bisect_right(extents, pos, key=_pos) - 1, 0)
+    index = max(bisect_right(extents, pos, key=_pos) - 1, 0)
     while pos < end:
-        extent = extents[at] if at < len(extents) else None
+        extent = extents[index] if index < len(extents) else None
         if extent is None or extent.pos >= end:
             yield ExtentRange(pos, end - pos, None, 0)
             return
         extent_end = extent.pos + extent.length
-        at += 1
+        index += 1
         if extent_end <= pos:
             continue
         if extent.pos > pos:
@@ -97,9 +97,9 @@ def block_ranges(size: int, off: int, length: int, block_bytes: int) -> Iterator
     end = off + length
     while off < end:
         index, start = divmod(off, block_bytes)
-        whole = min(block_bytes, size - index * block_bytes)
-        take = min(whole - start, end - off)
-        yield BlockRange(index, start, take, whole)
+        block_length = min(block_bytes, size - index * block_bytes)
+        take = min(block_length - start, end - off)
+        yield BlockRange(index, start, take, block_length)
         off += take
 
 
@@ -107,24 +107,27 @@ class Origin(NamedTuple):
     """Where to find the objects of slices that came with a dump."""
 
     prefix: str
-    owned: bool  # by the loaded volume; otherwise they belong to another volume, and this one never deletes them
+    owned: bool  # whether the loaded volume owns them; if not, it never deletes them
     last: int = 0  # the highest slice number in the dump
     uuid: str = ""  # of the volume that wrote them
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectNames:
-    """The names of a volume's objects. `prefix`: of the objects that it writes. The upper bits of a slice's number are its
-    origin. Slices without one were written by this volume, whose `uuid` is in their objects."""
+    """Maps a volume's slices to the names of their objects.
+
+    The upper bits of a slice's number are its origin. Slices without an origin were written by this volume: their objects are
+    below `prefix`, and contain its `uuid`.
+    """
 
     prefix: str
     origins: Mapping[int, Origin] = field(default_factory=dict)
     uuid: str = ""
-    compressed: bool = False  # the name of an object may not tell its length
+    compressed: bool = False  # if true, an object's length cannot be derived from its name
 
     def owned(self) -> list[str]:
         """The prefixes whose objects are the volume's own."""
-        return list(dict.fromkeys([self.prefix, *(one.prefix for one in self.origins.values() if one.owned)]))
+        return list(dict.fromkeys([self.prefix, *(origin.prefix for origin in self.origins.values() if origin.owned)]))
 
     def place(self, slice_id: int) -> tuple[Origin, int]:
         """The origin of a slice, with its prefix, and the slice's number there. Raises ValueError for an unknown origin."""
@@ -139,7 +142,7 @@ class ObjectNames:
         return [(0, self.prefix), *((number, origin.prefix) for number, origin in self.origins.items())]
 
     def key(self, slice_id: int, index: int, size: int) -> str:
-        """Like object_key, for any slice of the volume."""
+        """Return the object key of a block. Unlike `object_key`, this also accepts slices with an origin."""
         if not slice_id >> ORIGIN_SHIFT:
             return object_key(self.prefix, slice_id, index, size)
         origin, number = self.place(slice_id)
@@ -147,17 +150,19 @@ class ObjectNames:
 
     def block(self, key: str) -> BlockId:
         """The block that the object with this name must hold. Raises ValueError if it is not the name of a block."""
-        found = _BLOCK_KEY.fullmatch(key)
-        if found is None:
+        match = _BLOCK_KEY.fullmatch(key)
+        if match is None:
             raise ValueError(f"{key} is not the name of a block")
-        prefix, slice_id, index, size = found.groups()
+        prefix, slice_id, index, size = match.groups()
         writer = next((origin.uuid for origin in self.origins.values() if origin.prefix == prefix), self.uuid)
         return BlockId(writer, int(slice_id), int(index), int(size))
 
 
 def object_key(prefix: str, slice_id: int, index: int, size: int) -> str:
-    """The name of the object for block `index`, with `size` bytes of payload, of a slice written by the volume with this
-    prefix. Raises ValueError for a slice with an origin: use ObjectNames for those."""
+    """Return the object key of block `index` of a slice. `size` is the block's payload size in bytes.
+
+    Raises ValueError for a slice with an origin, which needs `ObjectNames.key`.
+    """
     if slice_id >> ORIGIN_SHIFT:
         raise ValueError(f"slice {slice_id} was loaded from a dump, so its objects are not below {prefix}/")
     return f"{prefix}/chunks/{slice_id // 1_000_000}/{slice_id // 1000}/{slice_id}_{index}_{size}"
@@ -173,5 +178,5 @@ def object_keys(volume: str, slice_id: int, size: int, block_bytes: int) -> list
 
 def payload_bytes(key: str) -> int | None:
     """The payload size of the block with this object name, or None if it is not a block."""
-    found = _BLOCK_KEY.fullmatch(key)
-    return int(found[4]) if found is not None else None
+    match = _BLOCK_KEY.fullmatch(key)
+    return int(match[4]) if match is not None else None

@@ -29,7 +29,7 @@ from typing import Final
 from keelfs.base.directory_syncs import DirectorySyncs, make_directory
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectMissing, ObjectStoreError, ObjectStoreFull, probe
 
-_Above = list[tuple[int, int]]  # inode and ctime of each directory above one
+_AncestorState = list[tuple[int, int]]  # the inode and ctime of each ancestor of a directory
 
 _TEMP_PREFIX: Final = ".tmp-"
 _KEY: Final = re.compile(r"(?:(?!\.{1,2}(?:/|$))[A-Za-z0-9._=+@-]+/)*(?!\.{1,2}$)[A-Za-z0-9._=+@-]+", re.ASCII)
@@ -56,8 +56,8 @@ class LocalDir:
             if create:
                 make_directory(self._root)
             self._identity = _identity(self._root)
-        #: Directories without a symbolic link on their path, and the state in which that path was synced.
-        self._known_dirs: dict[str, _Above | None] = {"": []}
+        #: Directories whose path is known to contain no symbolic link, each with the state of its ancestors at their last sync.
+        self._known_dirs: dict[str, _AncestorState | None] = {"": []}
         self._syncs = DirectorySyncs()
         self._dirs_lock = threading.Lock()
 
@@ -148,29 +148,29 @@ class LocalDir:
         if directory in self._known_dirs:
             return
         self._require_root()
-        at = ""
+        path = ""
         for part in directory.split("/"):
-            at = f"{at}/{part}" if at else part
+            path = f"{path}/{part}" if path else part
             with _errors(f"make a directory in {self._root}"):
                 try:
-                    os.mkdir(f"{self._root}/{at}", 0o700)
+                    os.mkdir(f"{self._root}/{path}", 0o700)
                 except FileExistsError:
-                    self._refuse_link(at)
-        self._know(directory)
+                    self._refuse_link(path)
+        self._remember_dir(directory)
 
     def _check_dirs(self, directory: str) -> bool:
         """Whether `directory` exists. Refuses symbolic links on the path."""
         if directory in self._known_dirs:
             return True
-        at = ""
+        path = ""
         for part in directory.split("/"):
-            at = f"{at}/{part}" if at else part
+            path = f"{path}/{part}" if path else part
             try:
-                self._refuse_link(at)
+                self._refuse_link(path)
             except _Vanished:
                 self._require_root()
                 return False
-        self._know(directory)
+        self._remember_dir(directory)
         return True
 
     def _refuse_link(self, directory: str) -> None:
@@ -180,7 +180,7 @@ class LocalDir:
         if not stat.S_ISDIR(mode):
             raise ObjectDenied(f"{path} is not a directory of this store (a symbolic link or a file is in its place)")
 
-    def _know(self, directory: str, synced: _Above | None = None) -> None:
+    def _remember_dir(self, directory: str, synced: _AncestorState | None = None) -> None:
         with self._dirs_lock:
             if len(self._known_dirs) >= _KNOWN_DIRS_MAX:
                 self._known_dirs = {"": []}
@@ -191,16 +191,19 @@ class LocalDir:
             self._known_dirs.pop(directory, None)
 
     def _sync_names(self, directory: str) -> None:
-        """Make the names in `directory` durable, and its path. Another thread or process may have created a part of that and
-        not synced it yet. So the directories above are synced whenever one of them has changed."""
+        """Make the entries of `directory` durable, and also the path to it.
+
+        Another thread or process may have created a part of the path without syncing it yet. So the ancestors are synced
+        whenever one of them has changed.
+        """
         parts = directory.split("/") if directory else []
-        above = ["/".join([self._root, *parts[:depth]]) for depth in range(len(parts))]
-        state = [(found.st_ino, found.st_ctime_ns) for found in map(os.stat, above)]
+        ancestors = ["/".join([self._root, *parts[:depth]]) for depth in range(len(parts))]
+        state = [(info.st_ino, info.st_ctime_ns) for info in map(os.stat, ancestors)]
         self._syncs.sync("/".join([self._root, *parts]))
         if self._known_dirs.get(directory) != state:
-            for path in reversed(above):
+            for path in reversed(ancestors):
                 self._syncs.sync(path)
-            self._know(directory, state)
+            self._remember_dir(directory, state)
 
     def _remove_empty(self, directory: str) -> None:
         while directory:
@@ -240,7 +243,7 @@ class LocalDir:
         try:
             try:
                 write_all(fd, buffers)
-                os.fsync(fd)  # first: the object may replace a durable one
+                os.fsync(fd)  # sync before the rename, which may replace a durable object
                 os.rename(temp, f"{self._root}/{key}")
             except BaseException:
                 with contextlib.suppress(OSError):
@@ -250,7 +253,7 @@ class LocalDir:
             os.close(fd)
 
     def _walk(self, directory: str, prefix: str, after: str, *, unfinished: bool) -> Iterator[ObjectInfo]:
-        """List objects, or temporary files. Files that vanish meanwhile were deleted; no others may be missed."""
+        """List the objects or, with `unfinished`, the temporary files. Only files deleted during the walk may be missed."""
         base = f"{directory}/" if directory else ""
         # Sorted with the slash, so that the keys come out in order across directories.
         for name, entry in sorted(self._entries(directory), key=itemgetter(0)):
@@ -259,20 +262,20 @@ class LocalDir:
                 if (key.startswith(prefix) or prefix.startswith(key)) and (key > after or after.startswith(key)):
                     yield from self._walk(key[:-1], prefix, after, unfinished=unfinished)
             elif key > after and key.startswith(prefix) and name.startswith(_TEMP_PREFIX) is unfinished:
-                info = self._look(key, entry)
+                info = self._stat(key, entry)
                 if info is not None:
                     yield info
 
     def _entries(self, directory: str) -> Sequence[tuple[str, os.DirEntry[str]]]:
         """The names in a directory, with a slash after those of directories. Empty if the directory is gone."""
         try:
-            with _errors(f"list {directory or '/'} in {self._root}"), os.scandir(f"{self._root}/{directory}") as found:
-                return [(e.name + "/" if e.is_dir(follow_symlinks=False) else e.name, e) for e in found]
+            with _errors(f"list {directory or '/'} in {self._root}"), os.scandir(f"{self._root}/{directory}") as entries:
+                return [(entry.name + "/" if entry.is_dir(follow_symlinks=False) else entry.name, entry) for entry in entries]
         except _Vanished:
             self._require_root()
             return []
 
-    def _look(self, key: str, entry: os.DirEntry[str]) -> ObjectInfo | None:
+    def _stat(self, key: str, entry: os.DirEntry[str]) -> ObjectInfo | None:
         try:
             with _errors(f"look at {key} in {self._root}"):
                 info = entry.stat(follow_symlinks=False)
@@ -302,13 +305,13 @@ def write_all(fd: int, buffers: Iterable[bytes | bytearray | memoryview]) -> Non
 
 def _read_rest(fd: int, head: bytes, offset: int, length: int) -> bytes:
     parts = [head]
-    have = len(head)
-    while have < length:
-        more = os.pread(fd, length - have, offset + have)
-        if not more:
+    read_bytes = len(head)
+    while read_bytes < length:
+        data = os.pread(fd, length - read_bytes, offset + read_bytes)
+        if not data:
             break
-        parts.append(more)
-        have += len(more)
+        parts.append(data)
+        read_bytes += len(data)
     return b"".join(parts)
 
 
@@ -330,12 +333,12 @@ def _checked(key: str) -> str:
 
 
 @contextlib.contextmanager
-def _errors(doing: str) -> Iterator[None]:
-    """Translate OSError."""
+def _errors(action: str) -> Iterator[None]:
+    """Translate OSError into an ObjectStoreError with the message "cannot ACTION: ..."."""
     try:
         yield
     except OSError as error:
-        text = f"cannot {doing}: {error.strerror or error}"
+        text = f"cannot {action}: {error.strerror or error}"
         if error.errno == errno.ENOENT:
             raise _Vanished(text, transient=False) from error
         if error.errno in _FULL:

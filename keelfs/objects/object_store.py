@@ -23,7 +23,7 @@ T = TypeVar("T")
 Keys = tuple[tuple[str, str], ...]
 #: Names a file with such variables, which is read again when it changes.
 KEYS_VARIABLE: Final = "KEELFS_STORE_KEYS_FILE"
-#: They may have such a file for a bucket, called BUCKET.env.
+#: Directories that are searched for such a file for each bucket, named BUCKET.env.
 KEYS_FOLDERS: Final = ("~/.config/keelfs/buckets", "/etc/keelfs/buckets")
 #: True within `once`.
 caller_retries: Final = ContextVar("caller_retries", default=False)
@@ -38,10 +38,10 @@ class ObjectStoreError(ClientError):
 
 
 class StoreUrlError(ObjectStoreError):
-    """The URL is not that of a store. The message never repeats possible secrets."""
+    """The URL is not a valid store URL. The message never includes possible secrets."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(f"its URL cannot be used: {why}", transient=False, exit_code=ExitCode.USAGE)
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"its URL cannot be used: {reason}", transient=False, exit_code=ExitCode.USAGE)
 
 
 class ObjectMissing(ObjectStoreError):
@@ -61,7 +61,7 @@ class ObjectArchived(ObjectStoreError):
 
 
 class ObjectExists(ObjectStoreError):
-    """A store that replaces no objects has one with this name, and with the other contents in `found`."""
+    """A store that cannot overwrite objects already has this key, with different contents. `found` holds those contents."""
 
     def __init__(self, key: str, found: Buffer) -> None:
         super().__init__(f"cannot write {key}: it exists with other contents", transient=False)
@@ -95,14 +95,16 @@ class ObjectStoreFull(ObjectStoreError):
 
 
 @contextlib.contextmanager
-def store_errors(what: str = "the object store does not work", advice: str = "", *, if_transient: int = 0) -> Iterator[None]:
-    """Turn an ObjectStoreError into a ClientError for the user: what failed, why, and what to do.
-    `if_transient`: another exit code for a failure that may pass."""
+def store_errors(summary: str = "the object store does not work", advice: str = "", *, if_transient: int = 0) -> Iterator[None]:
+    """Turn an ObjectStoreError into a ClientError for the user, of the form "SUMMARY: ERROR. ADVICE".
+
+    If `if_transient` is not 0, it is the exit code for transient failures.
+    """
     try:
         yield
     except ObjectStoreError as error:
         code = if_transient if if_transient and error.transient else error.exit_code
-        raise ClientError(f"{what}: {error}{advice and f'. {advice}'}", exit_code=code) from error
+        raise ClientError(f"{summary}: {error}{advice and f'. {advice}'}", exit_code=code) from error
 
 
 class ObjectInfo(NamedTuple):
@@ -120,7 +122,7 @@ class Availability(enum.Enum):
 
 
 class ObjectState(NamedTuple):
-    storage_class: str  # as the store calls it, also if it is the default class
+    storage_class: str  # the store's own name for it, even for the default class
     availability: Availability
 
     @property
@@ -137,8 +139,10 @@ class ObjectStore(Protocol):
         """Store the concatenation of `parts`, durably. Repeating this with the same bytes is harmless."""
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
-        """Read the object, or `length` bytes of it from `offset` (fewer at its end). A negative offset counts from the end, as
-        in a slice of Python. The result may be a view of a library's own buffer. Raises ObjectMissing, ObjectArchived."""
+        """Read the object, or up to `length` bytes of it from `offset`. A negative offset counts from the end.
+
+        The result may be a view of a library's own buffer. Raises ObjectMissing or ObjectArchived.
+        """
 
     def size(self, key: str) -> int:
         """Size of the object in bytes. Raises ObjectMissing."""
@@ -150,8 +154,10 @@ class ObjectStore(Protocol):
         """List all objects whose keys start with `prefix`, in key order. On an error it raises instead of ending early."""
 
     def probe(self, reading: str = "") -> None:
-        """Check the store: write, read and remove a small object. Errors tell the user what is wrong. `reading`: only check
-        access to this object, which may be missing; read-only credentials are sufficient then."""
+        """Check the store by writing, reading and removing a small object. Errors tell the user what is wrong.
+
+        If `reading` is a key, only check read access to it. The object may be missing, and read-only credentials suffice.
+        """
 
     def close(self) -> None:
         """Close connections and stop threads."""
@@ -162,8 +168,10 @@ class Unfinished(Protocol):
     """Optional interface of stores where an interrupted `put` leaves data behind that is not an object."""
 
     def unfinished(self, prefix: str) -> Iterator[ObjectInfo]:
-        """List the remains of uploads, and data of uploads under way, in the form of `list`. `delete` accepts these keys, too;
-        an upload whose data is deleted starts again."""
+        """List the data of interrupted and ongoing uploads, in the same form as `list`.
+
+        `delete` also accepts these keys. An upload whose data is deleted starts again.
+        """
 
 
 @runtime_checkable
@@ -177,21 +185,27 @@ class SecondCopies(Protocol):
     """Optional interface of stores that have two copies of their objects."""
 
     def get_again(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
-        """Like `get`, but from another copy if there is one, because the data from `get` was damaged."""
+        """Read like `get`, but from another copy if there is one. Call this after `get` has returned damaged data."""
 
 
 @runtime_checkable
 class InPlaceReads(Protocol):
-    """Optional interface of stores that follow references (foreign/reference.py). Their `get` of a whole block follows one by
-    itself; that of a range does not, because a foreign object has no trailer."""
+    """Optional interface of stores that follow references (foreign/reference.py).
+
+    Their `get` follows a reference when it reads a whole block, but not when it reads a range, because a foreign object has no
+    trailer.
+    """
 
     def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
-        """Bytes of a block's payload, or None if its object is not a reference. Without `look`, only if that is known."""
+        """Read a range of a block's payload through its reference. Returns None if the object is not a reference.
+
+        Without `look`, the store is not queried to find that out, so only references that are already known are followed.
+        """
 
 
 @runtime_checkable
 class ObjectClasses(Protocol):
-    """Optional interface of stores with storage classes. All calls may be repeated, and raise ObjectMissing."""
+    """Optional interface of stores with storage classes. All calls are idempotent, and may raise ObjectMissing."""
 
     def state_of(self, key: str) -> ObjectState:
         """Ask for an object's class, and whether it can be read."""
@@ -222,12 +236,12 @@ def put_in_class(store: ObjectStore, key: str, parts: Iterable[Buffer], storage_
 
 
 def once(call: Callable[[], T]) -> T:
-    """Make calls to stores without their own few retries, for a caller that retries until a deadline."""
-    before = caller_retries.set(True)
+    """Run `call` with the stores' built-in retries disabled, for a caller that does its own retries."""
+    token = caller_retries.set(True)
     try:
         return call()
     finally:
-        caller_retries.reset(before)
+        caller_retries.reset(token)
 
 
 def probe(store: ObjectStore, reading: str) -> None:

@@ -8,7 +8,7 @@ writing to one.
 
 Rules
  - Only the cluster that the record names deletes objects, and only for that volume (`deletable_above`). It reads the record
-   before each batch, so an owner that was replaced stops even if it has not been told.
+   before each batch, so an owner that was replaced stops even if it has not been notified.
  - A writable mount requires ownership, too. The leader and the mounts keep reading the record (metaserver/data/store_watch.py).
  - keelfs/admin/stores/store_owner.py decides who becomes the owner.
 
@@ -41,9 +41,14 @@ class OwnerId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """The record. `name`: of the volume, for messages; `admins`: the cluster's admin addresses, comma-separated; `host`: the
-    machine that wrote the record, because a loopback address is valid only there; `next_slice`: the cluster's counter
-    at that time; `archive`: the ID of the cluster's backups, which need the objects also after the cluster is lost."""
+    """The ownership record.
+
+    - `name` is the volume's name, for messages.
+    - `admins` holds the cluster's admin addresses, separated by commas.
+    - `host` is the machine that wrote the record, because a loopback address is valid only there.
+    - `next_slice` is the cluster's slice counter when the record was written.
+    - `archive` is the ID of the cluster's backups, which still need the objects after the cluster is lost.
+    """
 
     cluster: str
     volume: str
@@ -62,10 +67,10 @@ class NotOwner(ObjectStoreError):
     """The objects belong to another volume, or to a volume with the same uuid in another cluster."""
 
     def __init__(self, prefix: str, owner: Owner) -> None:
-        at = f" at {owner.admins}" if owner.admins else ""
+        location = f" at {owner.admins}" if owner.admins else ""
         super().__init__(
             f"according to the store, the objects below {prefix}/ belong to volume {owner.name or owner.volume!r} of cluster "
-            f"{owner.cluster}{at}",
+            f"{owner.cluster}{location}",
             transient=False,
         )
         self.owner = owner
@@ -82,11 +87,11 @@ def read(store: ObjectStore, prefix: str) -> Owner | None:
     except ObjectMissing:
         return None
     try:
-        found = json.loads(bytes(raw))
-        cluster, volume, name, admins, host = (str(found[field]) for field in ("cluster", "volume", "name", "admins", "host"))
-        next_slice = min(max(int(found.get("next_slice", 0)), 0), 1 << ORIGIN_SHIFT)
-        archive = found["archive"] if re.fullmatch("[0-9a-f]{16}", str(found.get("archive"))) else ""
-        return Owner(cluster, volume, name, admins, host, int(found["since_s"]), next_slice, archive)
+        record = json.loads(bytes(raw))
+        cluster, volume, name, admins, host = (str(record[field]) for field in ("cluster", "volume", "name", "admins", "host"))
+        next_slice = min(max(int(record.get("next_slice", 0)), 0), 1 << ORIGIN_SHIFT)
+        archive = record["archive"] if re.fullmatch("[0-9a-f]{16}", str(record.get("archive"))) else ""
+        return Owner(cluster, volume, name, admins, host, int(record["since_s"]), next_slice, archive)
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         message = f"{record_key(prefix)} in {store.url} cannot be read, so the owner of the objects is unknown: {error}"
         raise ObjectStoreError(message, transient=False) from error
@@ -105,14 +110,19 @@ def require(store: ObjectStore, prefix: str, owner_id: OwnerId) -> None:
 
 
 def owners(store: ObjectStore, prefixes: list[str], owner_id: OwnerId) -> list[StoreOwner | None]:
-    """The records that exist below the prefixes; None for each that names `owner_id`. Raises ObjectStoreError."""
-    found = filter(None, (_confirmed(store, prefix, owner_id) for prefix in prefixes))
-    return [None if one.has_id(owner_id) else _as_message(one) for one in found]
+    """Return an entry for each prefix that has a record: None if `owner_id` owns it, and otherwise the other owner.
+
+    Raises ObjectStoreError.
+    """
+    records = filter(None, (_confirmed(store, prefix, owner_id) for prefix in prefixes))
+    return [None if owner.has_id(owner_id) else _as_message(owner) for owner in records]
 
 
 def _confirmed(store: ObjectStore, prefix: str, owner_id: OwnerId) -> Owner | None:
-    """Read the owner, and confirm a foreign one by a second read. The record has no checksum, and one damaged answer must not
-    stop all writes."""
+    """Read the ownership record, and read it again to confirm it if it names another owner.
+
+    The record has no checksum, and a single corrupted response must not stop all writes.
+    """
     owner = read(store, prefix)
     if owner is not None and not owner.has_id(owner_id) and read(store, prefix) != owner:
         raise ObjectStoreError(f"two reads of {record_key(prefix)} in {store.url} differ; try again", transient=True)
@@ -132,14 +142,14 @@ def deletable_above(store: ObjectStore, prefix: str, owner_id: OwnerId) -> int:
     return sharing.last_noted(keys)
 
 
-def same_place(one: ObjectStore, other: ObjectStore) -> bool:
+def same_place(first: ObjectStore, second: ObjectStore) -> bool:
     """Whether two stores are the same: an object written to one is found in the other. Raises ObjectStoreError."""
     key = f"probe-{secrets.token_hex(8)}"
-    one.put(key, [b"KeelFS was here"])
+    first.put(key, [b"KeelFS was here"])
     try:
-        other.get(key)  # the 404 of a proxy and that of a store look the same to HEAD
+        second.get(key)  # not HEAD, which cannot tell a proxy's 404 from the store's
     except ObjectMissing:
         return False
     finally:
-        one.delete([key])
+        first.delete([key])
     return True

@@ -1,9 +1,9 @@
-"""Checks what a bucket would do to KeelFS's objects by itself, and who else may reach them (docs/reference/stores.md).
+"""Checks a bucket's lifecycle, versioning, lock and access settings for risks to KeelFS's objects (docs/reference/stores.md).
 
 Objects never change, so a file needs its objects however old they are. A lifecycle rule that deletes or archives them destroys
 the volume, and is fatal. Everything else is a warning. What cannot be read is reported as unknown, never as good.
 
-Only S3's configuration is read. In all clouds, the store may also tell in a header that an object will expire.
+Only S3's configuration is read. In all clouds, the store may also announce in a header that an object will expire.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from keelfs.objects.cloud.store import CloudStore
 
 LIMIT_S: Final = 30.0
-#: What a store has besides the folders of its volumes.
+#: The keys and folders in a store besides the folders of its volumes.
 _SHARED: Final = ("_backups/", "keelfs-mirror")
-_OF_KEELFS: Final = re.compile(r"_backups/|[^/]+/(chunks/\d+/\d+/\d+_\d+_\d+|shared/owner)$")
+_KEELFS_KEY: Final = re.compile(r"_backups/|[^/]+/(chunks/\d+/\d+/\d+_\d+_\d+|shared/owner)$")
 _ONLINE: Final = frozenset({"STANDARD", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"})
-_OF_CALLER: Final = ("aws:source", "aws:principal", "aws:userid", "aws:vpc", "s3:dataaccesspoint")
+_CALLER_CONDITIONS: Final = ("aws:source", "aws:principal", "aws:userid", "aws:vpc", "s3:dataaccesspoint")
 _EVERYBODY: Final = ("/global/AllUsers", "/global/AuthenticatedUsers")
 _LISTED_MAX: Final = 1000  # one page
 _SAMPLES_MAX: Final = 4
@@ -44,14 +44,14 @@ _PERMISSIONS: Final = {
     "bucket_policy": ("access policy", "s3:GetBucketPolicy"),
     "bucket_acl": ("ACL", "s3:GetBucketAcl"),
 }
-_BY_HAND: Final = "Make sure that no lifecycle rule deletes or archives the store's objects"
+_MANUAL_CHECK: Final = "Make sure that no lifecycle rule deletes or archives the store's objects"
 
 _Json = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyFinding:
-    """A finding about a bucket. `text`: what is wrong, and what to set. `is_unknown`: it could not be checked."""
+    """A finding about a bucket. `text` describes the problem and its fix. `is_unknown` means that a check was not possible."""
 
     is_fatal: bool
     text: str
@@ -59,21 +59,26 @@ class PolicyFinding:
 
 
 def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s: float = LIMIT_S) -> list[PolicyFinding]:
-    """What is wrong with the policies of the store's bucket, the fatal findings first. It writes nothing, blocks for at most
-    `limit_s`, and reports failures as findings. `prefixes`: those of the volumes' objects. Without them, a rule for a part of
-    the store counts only if the first objects that it matches include KeelFS's."""
+    """Check the policies of a store's bucket, and return the findings, the fatal ones first.
+
+    This writes nothing, blocks for at most `limit_s`, and reports failures as findings. `prefixes` are the volumes' object
+    prefixes. Without them, a rule for a part of the store counts only if the first objects that it matches include KeelFS's.
+    """
     return _findings(url, keys, prefixes, limit_s, writes=False)
 
 
 def require(url: str, prefixes: Collection[str], say: Callable[[str], None], keys: Keys = (), *, unknown: bool = True) -> None:
-    """Check the policies of a store that is about to get objects, with probes below `prefixes` if the rules are unknown. Say
-    the warnings, and with `unknown` also what could not be checked. Raises ClientError for a fatal finding."""
-    found = _findings(url, keys, prefixes, LIMIT_S, writes=True)
-    if fatal := [one.text for one in found if one.is_fatal]:
+    """Check the policies of a store that is about to receive objects. Raises ClientError for a fatal finding.
+
+    Warnings are passed to `say`, and with `unknown` so are the checks that were not possible. If the lifecycle rules cannot be
+    read, probe objects are written below `prefixes`.
+    """
+    findings = _findings(url, keys, prefixes, LIMIT_S, writes=True)
+    if fatal := [finding.text for finding in findings if finding.is_fatal]:
         raise ClientError("\n".join(fatal))
-    for one in found:
-        if unknown or not one.is_unknown:
-            say(f"warning: {one.text}")
+    for finding in findings:
+        if unknown or not finding.is_unknown:
+            say(f"warning: {finding.text}")
 
 
 def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *, writes: bool) -> list[PolicyFinding]:
@@ -81,26 +86,31 @@ def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *
         return []
     from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
 
-    found: list[PolicyFinding] = []
-    why = f"the store has not answered within {limit_s:g} s"
+    findings: list[PolicyFinding] = []
+    failure = f"the store has not answered within {limit_s:g} s"
 
     def run() -> None:
-        nonlocal why
+        nonlocal failure
         try:
             with closing(CloudStore(BucketUrl.of(url), keys=keys)) as store:
-                for one in _Survey(store, prefixes).findings(writes=writes):
-                    found.append(one)  # noqa: PERF402 - those before a failure count
-            why = ""
+                for finding in _Survey(store, prefixes).findings(writes=writes):
+                    findings.append(finding)  # noqa: PERF402 - keep the findings made before a failure
+            failure = ""
         except ObjectStoreError as error:
-            why = str(error)
+            failure = str(error)
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-            why = "the store's answer is malformed"
+            failure = "the store's answer is malformed"
 
-    thread = threading.Thread(target=run, name="policies", daemon=True)  # nothing else ends an answer that trickles
+    # Use a thread that can be abandoned, because no timeout stops a response that trickles in.
+    thread = threading.Thread(target=run, name="policies", daemon=True)
     thread.start()
     thread.join(limit_s)
-    unknown = [PolicyFinding(False, f"the policies of {url} are unknown: {why.rstrip('.')}. {_BY_HAND}", True)] if why else []
-    return sorted(found, key=lambda one: not one.is_fatal)[:_FINDINGS_MAX] + unknown
+    unknown = (
+        [PolicyFinding(False, f"the policies of {url} are unknown: {failure.rstrip('.')}. {_MANUAL_CHECK}", True)]
+        if failure
+        else []
+    )
+    return sorted(findings, key=lambda finding: not finding.is_fatal)[:_FINDINGS_MAX] + unknown
 
 
 class _Survey:
@@ -111,60 +121,60 @@ class _Survey:
         self._top = store.bucket.prefix
         self._name = store.bucket.name("").rstrip("/")
         self._prefixes = sorted(prefixes)
-        self._folders = [self._top + one for one in (*_SHARED, *(f"{prefix}/" for prefix in prefixes))]
+        self._folders = [self._top + folder for folder in (*_SHARED, *(f"{prefix}/" for prefix in prefixes))]
 
     def findings(self, *, writes: bool) -> Iterator[PolicyFinding]:
         self._store.require_credentials()
         if self._store.bucket.scheme != "s3":
-            what = "lifecycle rules, versioning, retention and public access"
-            yield PolicyFinding(False, f"KeelFS does not read the {what} of {self._name}. {_BY_HAND}", True)
+            settings = "lifecycle rules, versioning, retention and public access"
+            yield PolicyFinding(False, f"KeelFS does not read the {settings} of {self._name}. {_MANUAL_CHECK}", True)
             yield from self._announced_expiry(writes=writes)
             return
-        from keelfs.objects.cloud.bucket_api import BucketApi  # here: boto3 takes a third of a second
+        from keelfs.objects.cloud.bucket_api import BucketApi  # imported lazily: boto3 takes a third of a second
 
         api, unread = BucketApi(self._store.connection), dict[str, str]()
 
-        def read(what: str) -> _Json:
+        def read(setting: str) -> _Json:
             try:
-                return api.get(what)
+                return api.get(setting)
             except ObjectStoreError as error:
                 if error.transient:
                     raise
-                unread[what] = str(error).removeprefix("cannot read it: ").partition(". ")[0].rstrip(".")
+                unread[setting] = str(error).removeprefix("cannot read it: ").partition(". ")[0].rstrip(".")
                 return {}
 
-        rules = [one for one in read("bucket_lifecycle_configuration").get("Rules", ()) if one.get("Status") == "Enabled"]
+        rules = [rule for rule in read("bucket_lifecycle_configuration").get("Rules", ()) if rule.get("Status") == "Enabled"]
         has_rules = not unread
         yield from self._lifecycle(rules) if has_rules else self._announced_expiry(writes=writes)
         if read("bucket_versioning").get("Status") == "Enabled" and has_rules:
             yield from self._versions(rules)
         yield from self._lock(read("object_lock_configuration"))
         yield from self._public_access(read)
-        unread.pop("public_access_block", None)  # it could only have taken back a warning
+        unread.pop("public_access_block", None)  # it could only have suppressed a warning
         if unread:
             names, permissions = (", ".join(column) for column in zip(*map(_PERMISSIONS.__getitem__, unread), strict=True))
-            by_hand = "" if has_rules else f". {_BY_HAND}"
-            why = next(iter(unread.values()))
-            text = f"these settings of {self._name} are unknown: {names} ({why}). The keys need {permissions}{by_hand}"
+            by_hand = "" if has_rules else f". {_MANUAL_CHECK}"
+            reason = next(iter(unread.values()))
+            text = f"these settings of {self._name} are unknown: {names} ({reason}). The keys need {permissions}{by_hand}"
             yield PolicyFinding(False, text, True)
 
     def _lifecycle(self, rules: Sequence[_Json]) -> Iterator[PolicyFinding]:
         for rule in rules:
             expiry = rule.get("Expiration", {})
-            moves = [one for one in rule.get("Transitions", ()) if one.get("StorageClass") not in _ONLINE]
-            archives = [one for one in moves if one.get("StorageClass") in ARCHIVE_CLASSES]
+            moves = [transition for transition in rule.get("Transitions", ()) if transition.get("StorageClass") not in _ONLINE]
+            archives = [transition for transition in moves if transition.get("StorageClass") in ARCHIVE_CLASSES]
             if not (_when(expiry) or moves) or not self._matches(rule):
                 continue
             subject = f"the lifecycle rule {str(rule.get('ID', ''))[:80]!r} of {self._name}"
             if _when(expiry):
                 yield PolicyFinding(True, f"{subject} deletes KeelFS's objects {_when(expiry)}, {self._advice()}")
             elif archives:
-                what = f"to {archives[0]['StorageClass']} {_when(archives[0])}, where they cannot be read"
-                yield PolicyFinding(True, f"{subject} moves KeelFS's objects {what}, {self._advice()}")
+                destination = f"to {archives[0]['StorageClass']} {_when(archives[0])}, where they cannot be read"
+                yield PolicyFinding(True, f"{subject} moves KeelFS's objects {destination}, {self._advice()}")
             else:
-                what = f"to the class {str(moves[0].get('StorageClass'))[:80]!r} {_when(moves[0])}"
+                destination = f"to the class {str(moves[0].get('StorageClass'))[:80]!r} {_when(moves[0])}"
                 yield PolicyFinding(
-                    False, f"{subject} moves KeelFS's objects {what}. Make sure that they can be read there at once"
+                    False, f"{subject} moves KeelFS's objects {destination}. Make sure that they can be read there at once"
                 )
 
     def _advice(self) -> str:
@@ -179,21 +189,21 @@ class _Survey:
         return prefix is not None and self._reaches(prefix)
 
     def _reaches(self, prefix: str) -> bool:
-        """Whether keys of the bucket that start with this include KeelFS's."""
+        """Return whether any of KeelFS's keys in the bucket start with this prefix."""
         if any(folder.startswith(prefix) or prefix.startswith(folder) for folder in self._folders):
             return True
         return prefix.startswith(self._top) and bool(self._first_object(prefix.removeprefix(self._top)))
 
     def _first_object(self, prefix: str) -> str:
-        return next((one.key for one in islice(self._store.list(prefix), _LISTED_MAX) if _OF_KEELFS.match(one.key)), "")
+        return next((info.key for info in islice(self._store.list(prefix), _LISTED_MAX) if _KEELFS_KEY.match(info.key)), "")
 
     def _announced_expiry(self, *, writes: bool) -> Iterator[PolicyFinding]:
         """Yield a finding if the store announces that it will expire objects. Needs only the permissions for objects."""
         folders = [f"{prefix}/chunks/" for prefix in self._prefixes[:_SAMPLES_MAX]] or [""]
         for folder in (*folders, _SHARED[0]):
-            if told := (self._expiry_of_probe(folder) if writes else self._expiry_of_first(folder)):
-                what = f"says that a lifecycle rule will delete KeelFS's objects ({told[:200]!r})"
-                yield PolicyFinding(True, f"{self._name} {what}, {self._advice()}")
+            if expiry := (self._expiry_of_probe(folder) if writes else self._expiry_of_first(folder)):
+                problem = f"says that a lifecycle rule will delete KeelFS's objects ({expiry[:200]!r})"
+                yield PolicyFinding(True, f"{self._name} {problem}, {self._advice()}")
                 return
 
     def _expiry_of_probe(self, folder: str) -> str:
@@ -221,16 +231,23 @@ class _Survey:
         return answer.headers.get(self._store.bucket.cloud.expiry, "")
 
     def _versions(self, rules: Sequence[_Json]) -> Iterator[PolicyFinding]:
-        cleaned = [_prefix_of(one) for one in rules if "NoncurrentVersionExpiration" in one]
+        cleaned = [_prefix_of(lifecycle_rule) for lifecycle_rule in rules if "NoncurrentVersionExpiration" in lifecycle_rule]
         if not any(prefix is not None and self._top.startswith(prefix) for prefix in cleaned):
             rule = {"ID": "keelfs-old-versions", "Status": "Enabled", "Filter": {"Prefix": self._top}}
-            ends = {"NoncurrentVersionExpiration": {"NoncurrentDays": 7}, "Expiration": {"ExpiredObjectDeleteMarker": True}}
+            expirations = {
+                "NoncurrentVersionExpiration": {"NoncurrentDays": 7},
+                "Expiration": {"ExpiredObjectDeleteMarker": True},
+            }
             text = f"{self._name} keeps versions for ever, so deleted data frees no space. Add this to its lifecycle rules"
-            yield PolicyFinding(False, f"{text}: {json.dumps(rule | ends)}")
+            yield PolicyFinding(False, f"{text}: {json.dumps(rule | expirations)}")
 
     def _lock(self, answer: _Json) -> Iterator[PolicyFinding]:
-        if kept := answer.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention"):
-            period = counted(years, "year", "years") if (years := kept.get("Years")) else counted(kept["Days"], "day", "days")
+        if retention := answer.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention"):
+            period = (
+                counted(years, "year", "years")
+                if (years := retention.get("Years"))
+                else counted(retention["Days"], "day", "days")
+            )
             yield PolicyFinding(
                 False,
                 f"the object lock of {self._name} keeps every object for {period}, so deleted data takes space for that long. "
@@ -238,34 +255,43 @@ class _Survey:
             )
 
     def _public_access(self, read: Callable[[str], _Json]) -> Iterator[PolicyFinding]:
-        statements = _several(json.loads(read("bucket_policy").get("Policy") or "{}").get("Statement"))
-        grantees = [one.get("Grantee", {}).get("URI", "") for one in read("bucket_acl").get("Grants", ())]
-        ways = {
+        statements = _as_list(json.loads(read("bucket_policy").get("Policy") or "{}").get("Statement"))
+        grantees = [grant.get("Grantee", {}).get("URI", "") for grant in read("bucket_acl").get("Grants", ())]
+        exposures = {
             ("access policy", "RestrictPublicBuckets"): any(map(self._is_public, statements)),
-            ("ACL", "IgnorePublicAcls"): any(one.endswith(_EVERYBODY) for one in grantees),
+            ("ACL", "IgnorePublicAcls"): any(grantee.endswith(_EVERYBODY) for grantee in grantees),
         }
-        for (what, switch), is_open in ways.items():
+        for (setting, switch), is_open in exposures.items():
             if is_open and not read("public_access_block").get("PublicAccessBlockConfiguration", {}).get(switch):
-                text = f"the {what} of {self._name} gives everybody access to KeelFS's objects"
+                text = f"the {setting} of {self._name} gives everybody access to KeelFS's objects"
                 yield PolicyFinding(False, f'{text}. Remove that grant, or block public access: {{"{switch}": true}}')
 
     def _is_public(self, statement: _Json) -> bool:
         """Whether a statement opens the objects to anyone. As in S3, only a condition on the caller makes it private."""
-        who, asked = statement.get("Principal"), [key for one in statement.get("Condition", {}).values() for key in one]
-        if statement.get("Effect") != "Allow" or any(key.lower().startswith(_OF_CALLER) for key in asked):
+        principal = statement.get("Principal")
+        condition_keys = [key for condition in statement.get("Condition", {}).values() for key in condition]
+        if statement.get("Effect") != "Allow" or any(key.lower().startswith(_CALLER_CONDITIONS) for key in condition_keys):
             return False
-        if "*" not in _several(who.get("AWS") if isinstance(who, dict) else who):
+        if "*" not in _as_list(principal.get("AWS") if isinstance(principal, dict) else principal):
             return False
-        paths = [one.partition("/")[2] for one in _several(statement.get("Resource")) if "/" in one or one.endswith("*")]
+        paths = [
+            resource.partition("/")[2]
+            for resource in _as_list(statement.get("Resource"))
+            if "/" in resource or resource.endswith("*")
+        ]
         return any(self._reaches(re.split(r"[*?]", path)[0]) for path in paths)
 
 
 def _prefix_of(rule: _Json) -> str | None:
-    """The start of the keys that a lifecycle rule matches. None if it needs a tag, because KeelFS sets none. Limits on the size
-    exclude nothing: objects have all sizes."""
-    wanted = rule.get("Filter", {})
-    wanted = {**wanted, **wanted.get("And", {})}
-    return None if wanted.get("Tag", {}).get("Key") or wanted.get("Tags") else wanted.get("Prefix") or rule.get("Prefix") or ""
+    """Return the key prefix that a lifecycle rule matches, or None if the rule requires a tag, which KeelFS never sets.
+
+    Size filters are ignored, because KeelFS has objects of all sizes.
+    """
+    rule_filter = rule.get("Filter", {})
+    rule_filter = {**rule_filter, **rule_filter.get("And", {})}
+    if rule_filter.get("Tag", {}).get("Key") or rule_filter.get("Tags"):
+        return None
+    return rule_filter.get("Prefix") or rule.get("Prefix") or ""
 
 
 def _when(action: _Json) -> str:
@@ -275,6 +301,6 @@ def _when(action: _Json) -> str:
     return f"after {counted(action['Days'], 'day', 'days')}" if "Days" in action else ""
 
 
-def _several(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     """A policy's value as a list. A policy may have a single value in place of a list."""
     return value if isinstance(value, list) else [] if value is None else [value]

@@ -1,4 +1,4 @@
-"""Removes the objects of a destroyed volume. It must be out of use already: this does not check whether it needs an object.
+"""Removes the objects of a destroyed volume, without checking whether it still needs them. It must no longer be in use.
 
 Objects shared with other volumes stay, and so do those that never belonged to this volume (sharing.py).
 """
@@ -19,13 +19,15 @@ if TYPE_CHECKING:
     from keelfs.objects.object_store import Keys, ObjectStore
 
 _BATCH: Final = 1000
-#: Below a volume's prefix: the backups or volumes of another store whose URL leads there.
+#: Matches the backups and volumes of another store that is nested below a volume's prefix.
 _OF_NESTED_STORE: Final = re.compile(r"(.+/)?_backups/|.+/(chunks|shared)/")
 
 
 def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentials: Keys = ()) -> int:
-    """Delete the objects below the volume's prefixes, and return their number. `uuid`: of the volume. Raises ClientError;
-    calling it again continues."""
+    """Delete the objects below a volume's prefixes, and return their number. `uuid` is the volume's uuid.
+
+    Raises ClientError. A repeated call continues the deletion.
+    """
     store = open_store(store_url, keys=credentials)
     removed = 0
     try:

@@ -9,10 +9,10 @@ While a note exists, slices up to that number below the prefix are not deleted: 
 never deletes them. The note is removed when the borrower is destroyed. Objects that the owner has released meanwhile are then
 garbage (`keelfs gc`).
 
-The backups of a lost cluster have no snapshots any more. So whoever takes over its objects leaves such a note for them, under
-the ID of their archive. The note is removed with the archive.
+The backups of a lost cluster are no longer protected by snapshots. So the cluster that adopts its objects leaves such a note
+for them, under the ID of their archive. The note is removed with the archive.
 
-Errors of the store are passed on: a volume that cannot read the notes must not delete anything.
+Errors of the store propagate: a volume that cannot read the notes must not delete anything.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the data path and the metadata service exchange (keelfs/client/session/slice_service.py)."""
+"""The types that the data path and the metadata service exchange (keelfs/client/session/slice_service.py)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 CHUNK_BYTES: Final = 64 << 20
-#: Inline slices end within this many times `inline_bytes` from the start of a file, unless they were written at its end.
+#: An inline slice must end within the first INLINE_REACH * `inline_bytes` bytes of its file, unless it was written at the
+#: file's end.
 INLINE_REACH: Final = 16
 
 

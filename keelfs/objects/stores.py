@@ -22,15 +22,15 @@ def open_store(url: str, *, create: bool = True, keys: Keys = ()) -> ObjectStore
     """Open the store at `url`. A missing directory is created, unless `create` is false. Raises ObjectStoreError."""
     parts = urlsplit(url)
     if parts.scheme in CLOUDS:
-        from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
+        from keelfs.objects.cloud.store import CloudStore  # imported lazily: its libraries take a tenth of a second
 
         return CloudStore(BucketUrl.of(url), keys=keys)
     if parts.scheme != "file":
-        known = ", ".join(f"{kind}://" for kind in ("file", *CLOUDS))
+        schemes = ", ".join(f"{kind}://" for kind in ("file", *CLOUDS))
         hint = f"this one starts with {parts.scheme or 'nothing'}"
         if url and not parts.scheme:
             hint = f"for the directory {url}, write file://{quote(os.path.abspath(url))}"
-        raise StoreUrlError(f"a store's URL starts with one of {known}; {hint}")
+        raise StoreUrlError(f"a store's URL starts with one of {schemes}; {hint}")
     if parts.netloc or parts.query or not parts.path.startswith("/"):
         raise StoreUrlError("a directory as a store is file:///ABSOLUTE/PATH")
     from keelfs.objects.local_dir import LocalDir
@@ -52,10 +52,14 @@ def make_store(url: str) -> bool:
 
 
 def open_volume(store: str, block_of: Callable[[str], BlockId], *, mirror: str = "", previous: str = "") -> ObjectStore:
-    """Open the store of a volume. Its objects may also be in `mirror`, a mirror's own store, or still in `previous`, the store
-    that the volume had before. One of several stores may be unreachable. `block_of` returns the block that an object must hold;
-    it is needed to verify copies between stores. Raises ObjectStoreError."""
-    # `keelfs format` made the directory. In a new one, all objects would be missing instead of unreachable.
+    """Open the store of a volume. Raises ObjectStoreError.
+
+    The objects may also be in `mirror`, a mirror's own store, or still in `previous`, the volume's former store. In these
+    cases, one of the stores may be unreachable. `block_of` returns the block that an object must hold, to verify copies between
+    stores.
+    """
+    # Never create the directory, which `keelfs format` has done. In a new one, all objects would appear missing instead of
+    # unreachable.
     if not mirror and not previous:
         return open_store(store, create=False)
     from keelfs.objects.tiered_store import TieredStore, UnderlyingStore

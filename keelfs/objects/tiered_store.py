@@ -36,7 +36,7 @@ from keelfs.objects.object_store import ObjectArchived, ObjectInfo, ObjectMissin
 
 Answer = TypeVar("Answer")
 
-#: Blocks copied to the target at the same time. They may be in memory meanwhile.
+#: The maximum number of pending copies to the target. Each may hold its block in memory.
 COPIES_MAX: Final = 16
 _COPY_THREADS: Final = 2
 _AVOID_S: Final = 10.0
@@ -64,8 +64,11 @@ class UnderlyingStore:
 
 
 class TieredStore:
-    """Two stores as one ObjectStore, with SecondCopies. `block_of` returns the block that an object must hold, or raises
-    ValueError; it is needed to verify copies. `clock`: monotonic seconds."""
+    """Two stores as one ObjectStore, with SecondCopies.
+
+    `block_of` returns the block that an object must hold, or raises ValueError. It is used to verify copies. `clock` returns
+    monotonic seconds.
+    """
 
     def __init__(
         self,
@@ -93,20 +96,20 @@ class TieredStore:
     # --- reading ---
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
-        data, tier = self._either(key, self._order(), lambda store: store.get(key, offset, length))
+        data, tier = self._try_in_order(key, self._order(), lambda store: store.get(key, offset, length))
         if tier is self._source:
             self._copy(key, data if not offset and length is None else None, replace=False)
         return data
 
     def get_again(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         """Read from the stores in reverse order, and repair the target's copy from the source (see SecondCopies)."""
-        data, tier = self._either(key, self._order()[::-1], lambda store: store.get(key, offset, length))
+        data, tier = self._try_in_order(key, self._order()[::-1], lambda store: store.get(key, offset, length))
         if tier is self._source:
             self._copy(key, data if not offset and length is None else None, replace=True)
         return data
 
     def size(self, key: str) -> int:
-        return self._either(key, self._order(), lambda store: store.size(key))[0]
+        return self._try_in_order(key, self._order(), lambda store: store.size(key))[0]
 
     def _order(self) -> tuple[UnderlyingStore, UnderlyingStore]:
         now_s = self._clock()
@@ -114,13 +117,13 @@ class TieredStore:
             return self._source, self._target
         return self._target, self._source
 
-    def _either(
-        self, key: str, order: tuple[UnderlyingStore, UnderlyingStore], ask: Callable[[ObjectStore], Answer]
+    def _try_in_order(
+        self, key: str, order: tuple[UnderlyingStore, UnderlyingStore], call: Callable[[ObjectStore], Answer]
     ) -> tuple[Answer, UnderlyingStore]:
         failure: ObjectStoreError | None = None
         for tier in order:
             try:
-                return ask(tier.store()), tier
+                return call(tier.store()), tier
             except ObjectMissing:
                 continue
             except ObjectArchived as error:  # this store works, and another one may have a readable copy
@@ -206,8 +209,8 @@ class TieredStore:
 def holds(store: ObjectStore, key: str, size: int) -> bool:
     """Whether the store has the object of a block of `size` bytes, judging by its length. Raises ObjectStoreError."""
     try:
-        length, most = store.size(key), block.trailer_bytes_max(size)
-        return block.is_length(length, size) or length == block.stated_bytes(store.get(key, -most, most), size)
+        length, tail_bytes = store.size(key), block.trailer_bytes_max(size)
+        return block.is_length(length, size) or length == block.stated_bytes(store.get(key, -tail_bytes, tail_bytes), size)
     except ObjectArchived:  # its trailer cannot be read
         return block.is_length(store.size(key), size, compressed=True)
     except (ObjectMissing, block.BlockCorrupt):

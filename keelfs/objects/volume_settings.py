@@ -61,54 +61,54 @@ class VolumeSettings:
     write_classes: tuple[str, ...] = ()  # the storage classes that policies have named for new data
 
     def objects(self, volume: str) -> ObjectNames:
-        """The names of the volume's objects. `volume`: its name."""
+        """Return the object names of the volume named `volume`."""
         return ObjectNames(self.prefix or volume, self.origins, self.uuid, self.compression is not None)
 
     @classmethod
     def parse(cls, text: str) -> VolumeSettings:
         """Parse and validate settings. Raises ClientError."""
         if len(text) > SETTINGS_BYTES_MAX:
-            raise _wrong(f"they are longer than {SETTINGS_BYTES_MAX} characters")
+            raise _settings_error(f"they are longer than {SETTINGS_BYTES_MAX} characters")
         try:
-            found = json.loads(text or "{}")
+            fields = json.loads(text or "{}")
         except ValueError as error:
-            raise _wrong(f"they are not JSON ({error})") from None
-        if not isinstance(found, dict):
-            raise _wrong("they are not a JSON object")
-        store = found.pop("store", "")
+            raise _settings_error(f"they are not JSON ({error})") from None
+        if not isinstance(fields, dict):
+            raise _settings_error("they are not a JSON object")
+        store = fields.pop("store", "")
         if not isinstance(store, str):
-            raise _wrong("'store' is not a string")
-        block = _size(found, "block_bytes", 4 << 20, BLOCK_BYTES_MIN, BLOCK_BYTES_MAX)
+            raise _settings_error("'store' is not a string")
+        block = _size(fields, "block_bytes", 4 << 20, BLOCK_BYTES_MIN, BLOCK_BYTES_MAX)
         if block & (block - 1):
-            raise _wrong(f"'block_bytes' is {block}, not a power of two")
-        uuid = found.pop("uuid", "")
+            raise _settings_error(f"'block_bytes' is {block}, not a power of two")
+        uuid = fields.pop("uuid", "")
         if not isinstance(uuid, str) or len(uuid) > UUID_MAX:
-            raise _wrong(f"'uuid' is not a string of at most {UUID_MAX} characters")
-        acl = found.pop("acl", True)
+            raise _settings_error(f"'uuid' is not a string of at most {UUID_MAX} characters")
+        acl = fields.pop("acl", True)
         if not isinstance(acl, bool):
-            raise _wrong(f"'acl' is {acl!r}, not true or false")
-        prefix, origins = found.pop("prefix", ""), _origins(found.pop("origins", {}))
+            raise _settings_error(f"'acl' is {acl!r}, not true or false")
+        prefix, origins = fields.pop("prefix", ""), _origins(fields.pop("origins", {}))
         if not isinstance(prefix, str) or "/" in prefix:
-            raise _wrong(f"'prefix' is {prefix!r}, not the first part of a key")
-        inline = _size(found, "inline_bytes", 4096, 0, INLINE_BYTES_MAX)
-        mirror, previous = found.pop("near_store", ""), found.pop("far_store", "")
+            raise _settings_error(f"'prefix' is {prefix!r}, not the first part of a key")
+        inline = _size(fields, "inline_bytes", 4096, 0, INLINE_BYTES_MAX)
+        mirror, previous = fields.pop("near_store", ""), fields.pop("far_store", "")
         if not isinstance(mirror, str) or not isinstance(previous, str):
-            raise _wrong("'near_store' or 'far_store' is not a string")
-        durability = _choice(found, "durability", Durability.ASYNC)
-        access = _choice(found, "data_access", DataAccess.DIRECT)
-        compression = _choice(found, "compression", Compression.NONE) if "compression" in found else None
+            raise _settings_error("'near_store' or 'far_store' is not a string")
+        durability = _choice(fields, "durability", Durability.ASYNC)
+        access = _choice(fields, "data_access", DataAccess.DIRECT)
+        compression = _choice(fields, "compression", Compression.NONE) if "compression" in fields else None
         try:
-            encryption = Encryption.parse(found.pop("encryption")) if "encryption" in found else None
+            encryption = Encryption.parse(fields.pop("encryption")) if "encryption" in fields else None
         except ValueError as error:
-            raise _wrong(f"'encryption' is invalid: {error}") from None
-        inline = inline if encryption is None else 0  # whatever the server says: inline data is plain
+            raise _settings_error(f"'encryption' is invalid: {error}") from None
+        inline = inline if encryption is None else 0  # override the server, because inline data is not encrypted
         return cls(
             store,
             block,
             inline,
             acl,
             uuid,
-            found,
+            fields,
             prefix,
             origins,
             mirror,
@@ -117,45 +117,45 @@ class VolumeSettings:
             access,
             compression,
             encryption,
-            _strings(found, "sources"),
-            _size(found, "store_since", 0, 0, 1 << 63),
-            _strings(found, "write_classes"),
+            _strings(fields, "sources"),
+            _size(fields, "store_since", 0, 0, 1 << 63),
+            _strings(fields, "write_classes"),
         )
 
 
-def _choice(found: dict[str, object], key: str, default: _Choice) -> _Choice:
-    kind, value = type(default), found.pop(key, default)
+def _choice(fields: dict[str, object], key: str, default: _Choice) -> _Choice:
+    kind, value = type(default), fields.pop(key, default)
     try:
         return kind(str(value))
     except ValueError:
-        raise _wrong(f"{key!r} is {value!r}, not one of {', '.join(kind)}") from None
+        raise _settings_error(f"{key!r} is {value!r}, not one of {', '.join(kind)}") from None
 
 
-def _origins(found: object) -> dict[int, Origin]:
+def _origins(setting: object) -> dict[int, Origin]:
     try:
         return {
-            int(number): Origin(str(one["prefix"]), bool(one["owned"]), int(one["last"]), str(one["uuid"]))
-            for number, one in found.items()  # type: ignore[attr-defined]
+            int(number): Origin(str(origin["prefix"]), bool(origin["owned"]), int(origin["last"]), str(origin["uuid"]))
+            for number, origin in setting.items()  # type: ignore[attr-defined]
         }
     except (AttributeError, KeyError, TypeError, ValueError):
-        raise _wrong("'origins' is invalid") from None
+        raise _settings_error("'origins' is invalid") from None
 
 
-def _strings(found: dict[str, object], key: str) -> tuple[str, ...]:
-    value = found.pop(key, [])
-    if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
-        raise _wrong(f"{key!r} is not a list of strings")
+def _strings(fields: dict[str, object], key: str) -> tuple[str, ...]:
+    value = fields.pop(key, [])
+    if not isinstance(value, list) or not all(isinstance(element, str) for element in value):
+        raise _settings_error(f"{key!r} is not a list of strings")
     return tuple(value)
 
 
-def _size(found: dict[str, object], key: str, default: int, low: int, high: int) -> int:
-    value = found.pop(key, default)
+def _size(fields: dict[str, object], key: str, default: int, low: int, high: int) -> int:
+    value = fields.pop(key, default)
     if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
-        raise _wrong(f"{key!r} is {value!r}, not a number from {low} to {high}")
+        raise _settings_error(f"{key!r} is {value!r}, not a number from {low} to {high}")
     return value
 
 
-def _wrong(why: str) -> ClientError:
+def _settings_error(reason: str) -> ClientError:
     return ClientError(
-        f"The volume's settings cannot be used: {why}. `keelfs volume show` shows them; a newer keelfs may be needed."
+        f"The volume's settings cannot be used: {reason}. `keelfs volume show` shows them; a newer keelfs may be needed."
     )

@@ -1,4 +1,4 @@
-"""The admin port's calls that give and withdraw access."""
+"""The admin calls that grant and revoke access."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class AccessCalls(abc.ABC):
         return self._call("AddGrant", admin_pb2.AddGrantRequest(grant_json=grant_json))  # type: ignore[no-any-return]
 
     def revoke_token(self, text: str) -> bool:
-        """Revoke a token, and return whether it was revoked before."""
+        """Revoke a token, and return whether it was already revoked."""
         return bool(self._call("RevokeToken", admin_pb2.RevokeTokenRequest(token=text)).was_revoked)
 
     def revoke_grant(self, request: admin_pb2.RevokeGrantRequest) -> list[str]:
@@ -27,11 +27,11 @@ class AccessCalls(abc.ABC):
         return str(self._call("EvictSession", admin_pb2.EvictSessionRequest(volume=volume, session=session)).client)
 
     def missing_copies(self, index: int = 0) -> admin_pb2.MissingCopiesReply:
-        """Ask whether the backups and the mirrors have the changes up to an index; 0: all so far."""
+        """Ask whether the backups and mirrors have all changes up to `index`. 0 means all changes so far."""
         return self._call("MissingCopies", admin_pb2.MissingCopiesRequest(index=index), reads=True)  # type: ignore[no-any-return]
 
     def release_ballast(self) -> bool:
-        """Let the node make room for a revocation. Returns whether its disk was full."""
+        """Have the node free its reserved disk space so that it can log a revocation. Return whether its disk was full."""
         return bool(self._call("ReleaseBallast", admin_pb2.ReleaseBallastRequest()).was_full)
 
     @abc.abstractmethod

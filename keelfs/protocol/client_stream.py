@@ -2,9 +2,9 @@
 
     data_received -> Deframer -> ServerFrame -> the receiver          in one call, no task and no wake-up per frame
 
-Call `connect`, `attach` and `start`. Frames that arrive before `start` sets a receiver are kept. A stream ends once; the
-receiver gets a Disconnected, whatever the cause. If the end `stays`, the connection takes another `attach`.
-docs/internals/client-protocol.md describes the protocol.
+Call `connect`, `attach` and `start`, in this order. Frames that arrive before `start` are buffered. When the stream ends, for
+whatever reason, the receiver gets exactly one Disconnected. If `stays` is then true, the connection can be reused for another
+`attach`. docs/internals/client-protocol.md describes the protocol.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 NODE_URI: Final = "keelfs:node:"
 _WRITE_HIGH_BYTES: Final = 4 << 20
 _LEAVE_S: Final = 1.0
-#: Of a standby connection. The probes keep firewalls from forgetting it, and notice a node that has lost power.
+#: TCP keepalive for standby connections. It keeps firewalls from dropping them, and detects a node that has lost power.
 _KEEPALIVE: Final = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 30),
@@ -36,12 +36,15 @@ _KEEPALIVE: Final = (
 
 
 class NotANode(FormatError):
-    """The server's certificate is the cluster's, but not that of a node."""
+    """The server's certificate was issued by the cluster's CA, but not to a node."""
 
 
 class Disconnected(Exception):
-    """A stream has ended, or could not be opened. `end`: the server's last frame. `cause`: the error, if that frame did not
-    come. Without either, the server has closed the connection."""
+    """A stream has ended, or could not be opened.
+
+    `end` is the server's final frame. If there was none, `cause` is the error that broke the stream. If both are None, the
+    server closed the connection.
+    """
 
     def __init__(self, end: pb.End | None = None, cause: Exception | None = None) -> None:
         super().__init__(f"{end.detail} ({end.reason})" if end is not None else str(cause or "the connection was closed"))
@@ -69,12 +72,12 @@ class ClientStream(asyncio.Protocol):
         self.writable = True
         self.received = 0  # frames so far, including the server's answers to pings
         self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
-        self._transport: asyncio.Transport  # since `connection_made`
+        self._transport: asyncio.Transport  # set by `connection_made`
         self._receiver: Receiver | None = None
-        self._early: list[pb.ServerFrame] = []
+        self._buffered_frames: list[pb.ServerFrame] = []
         self._ended: Disconnected | None = None
         self._attached: asyncio.Future[pb.Attached] = loop.create_future()
-        self._gone: asyncio.Future[None] = loop.create_future()
+        self._closed: asyncio.Future[None] = loop.create_future()
 
     @classmethod
     async def connect(cls, host: str, port: int, tls: ssl.SSLContext | None) -> ClientStream:
@@ -83,8 +86,9 @@ class ClientStream(asyncio.Protocol):
             transport, stream = await asyncio.get_running_loop().create_connection(cls, host, port, ssl=tls)
         except TimeoutError:
             raise
-        except OSError as error:  # ssl.SSLError is one
+        except OSError as error:  # includes ssl.SSLError
             raise Disconnected(cause=error) from None
+        # The cluster's CA also signs client certificates, so a valid chain alone does not prove that the peer is a node.
         if tls is not None and not names_a_node(transport.get_extra_info("peercert")):
             stream.abort()
             raise Disconnected(cause=NotANode("its certificate belongs to the cluster, but not to a node"))
@@ -94,12 +98,12 @@ class ClientStream(asyncio.Protocol):
     def stays(self) -> bool:
         """Whether the stream has ended, and the node waits for another attach on this connection."""
         end = self._ended.end if self._ended is not None else None
-        return end is not None and end.stays and not self._gone.done()
+        return end is not None and end.stays and not self._closed.done()
 
     async def attach(self, attach: pb.Attach) -> pb.Attached:
         """Open or resume a session. Raises Disconnected."""
         if self.stays:
-            self._receiver, self._early, self._ended = None, [], None
+            self._receiver, self._buffered_frames, self._ended = None, [], None
             self._attached = asyncio.get_running_loop().create_future()
         try:
             self.write(pb.ClientFrame(attach=attach).SerializeToString())
@@ -112,9 +116,9 @@ class ClientStream(asyncio.Protocol):
         """Have the node keep a new connection open for a later `attach`. Raises Disconnected."""
         try:
             with contextlib.suppress(OSError):
-                if (connected := self._transport.get_extra_info("socket")) is not None:
+                if (sock := self._transport.get_extra_info("socket")) is not None:
                     for option in _KEEPALIVE:
-                        connected.setsockopt(*option)
+                        sock.setsockopt(*option)
             self.write(pb.ClientFrame(standby=request).SerializeToString())
             await asyncio.wait([self._attached])
             if not self.stays:
@@ -126,8 +130,8 @@ class ClientStream(asyncio.Protocol):
     def start(self, receiver: Receiver) -> None:
         """Deliver all events to `receiver` from now on, starting with those that have already arrived."""
         self._receiver = receiver
-        early, self._early = self._early, []
-        for frame in early:
+        frames, self._buffered_frames = self._buffered_frames, []
+        for frame in frames:
             receiver.frame(frame)
         if self._ended is not None:
             receiver.ended(self._ended)
@@ -155,13 +159,13 @@ class ClientStream(asyncio.Protocol):
     async def leave(self) -> None:
         """Tell the node that the client has dropped its caches, and close the connection."""
         self.write(pb.ClientFrame(leaving=True).SerializeToString())
-        await asyncio.wait([self._gone], timeout=_LEAVE_S)  # the node closes it; an abort could drop the frame
+        await asyncio.wait([self._closed], timeout=_LEAVE_S)  # let the node close it, since an abort could drop the frame
         await self.close()
 
     async def close(self) -> None:
         """Abort the stream and wait until the connection is closed."""
         self.abort()
-        await asyncio.shield(self._gone)  # a cancelled caller must not cancel it for the others
+        await asyncio.shield(self._closed)  # a cancelled caller must not cancel the future for other waiters
 
     # asyncio.Protocol
 
@@ -177,7 +181,7 @@ class ClientStream(asyncio.Protocol):
             for raw in self._deframer.feed(data):
                 self.received += 1
                 if raw:
-                    self._take(pb.ServerFrame.FromString(raw))
+                    self._handle_frame(pb.ServerFrame.FromString(raw))
         except (NotOurs, FrameTooLong, DecodeError) as error:
             self._finish(Disconnected(cause=error))
 
@@ -190,10 +194,10 @@ class ClientStream(asyncio.Protocol):
             self._receiver.writable()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._gone.set_result(None)
+        self._closed.set_result(None)
         self._finish(Disconnected(cause=exc))
 
-    def _take(self, frame: pb.ServerFrame) -> None:
+    def _handle_frame(self, frame: pb.ServerFrame) -> None:
         if self._ended is not None:
             return
         if frame.HasField("end"):
@@ -203,7 +207,7 @@ class ClientStream(asyncio.Protocol):
         elif self._receiver is not None:
             self._receiver.frame(frame)
         else:
-            self._early.append(frame)
+            self._buffered_frames.append(frame)
 
     def _finish(self, ended: Disconnected) -> None:
         if self._ended is not None:
@@ -213,12 +217,12 @@ class ClientStream(asyncio.Protocol):
             self._transport.abort()
         if not self._attached.done():
             self._attached.set_exception(ended)
-            self._attached.exception()  # retrieved, because the caller may be gone
+            self._attached.exception()  # mark it as retrieved, or asyncio logs it when there is no waiter
         if self._receiver is not None:
             self._receiver.ended(ended)
 
 
 def names_a_node(certificate: dict[str, Any] | None) -> bool:
-    """Whether a certificate names a node. `certificate`: in the form of ssl's getpeercert."""
+    """Return whether a certificate, as returned by ssl's `getpeercert`, identifies a node."""
     names = (certificate or {}).get("subjectAltName", ())
     return any(kind == "URI" and str(value).startswith(NODE_URI) for kind, value in names)

@@ -1,4 +1,4 @@
-"""The admin port's calls about files that change no file. A command makes them there, or through a mount."""
+"""The admin calls about files that do not modify them. Commands send them to the admin port or through a mount."""
 
 from __future__ import annotations
 
@@ -32,44 +32,51 @@ class FileCalls(abc.ABC):
     """The base class of AdminClient and MountCalls. Blocking; errors are raised as ClientError."""
 
     def inode_info(self, volume: str, *, path: bytes = b"", ino: int = 0) -> admin_pb2.InodeInfoReply:
-        """Describe an inode, and say who has it open or holds it exclusively."""
+        """Describe an inode, including the sessions that have it open or lease it exclusively."""
         request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino)
         return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
 
     def policies(self, volume: str, path: bytes, *, nearest: bool = False) -> list[policy_pb2.PolicyInfo]:
-        """The policies at and below a directory, by path; or the `nearest` one at or above a path."""
-        request, found = policy_pb2.ListPoliciesRequest(volume=volume, path=path, nearest=nearest), []
+        """Return the policies at and below a directory, sorted by path. With `nearest`, return the closest at or
+        above `path`.
+        """
+        request = policy_pb2.ListPoliciesRequest(volume=volume, path=path, nearest=nearest)
+        policies = []
         while True:
             page: policy_pb2.PolicyPage = self._call("ListPolicies", request, reads=True)
-            found += list(page.policies)
+            policies += list(page.policies)
             if not page.after:
-                return sorted(found, key=lambda one: one.path)
+                return sorted(policies, key=lambda policy: policy.path)
             request.after = page.after
 
     def preview_policy(self, request: policy_pb2.PreviewRequest) -> Iterator[policy_pb2.PreviewPage]:
         return self._pieces("PreviewPolicy", request)
 
     def recall_files(self, request: admin_pb2.RecallFilesRequest) -> admin_pb2.RecallFilesReply:
-        """Start the recall of a tree, or ask how far it has come. Repeating it is harmless."""
+        """Start recalling a tree, or return the progress of its recall. Idempotent."""
         return self._call("RecallFiles", request, timeout_s=math.inf, reads=True)  # type: ignore[no-any-return]
 
     def quota(self, account: admin_pb2.QuotaAccount) -> admin_pb2.Quota:
         return self._call("GetQuota", account, reads=True)  # type: ignore[no-any-return]
 
     def quotas(self, volume: str, *, everybody: bool = False, path: bytes = b"") -> Iterator[admin_pb2.Quota]:
-        """Every directory, user and group that has limits; with `everybody` also users and groups without. Through a mount,
-        the user gets its own, those of the directories that it can find, and those on the way to `path`."""
+        """Yield the quota of every directory, user and group that has limits. `everybody` adds users and groups without limits.
+
+        Through a mount, users see only their own quotas, and the quotas of directories that they can find or that are ancestors
+        of `path`.
+        """
         for page in self._pieces("ListQuotas", admin_pb2.ListQuotasRequest(volume=volume, all=everybody, raw_path=path)):
             yield from page.quotas
 
     def scan(self, request: scan_pb2.ScanRequest) -> Iterator[scan_pb2.ScanPiece]:
-        """Scan a tree. A search for files continues after an interruption, as servers and mounts give up on a slow reader."""
+        """Scan a tree. A `find` scan resumes after an interruption, because servers and mounts disconnect slow readers."""
         while True:
             has_advanced = False
             try:
                 for piece in self._pieces("Scan", request):
                     if piece.position and request.HasField("find"):
-                        request.find.position[:], has_advanced = piece.position, True
+                        request.find.position[:] = piece.position
+                        has_advanced = True
                     yield piece
                 return
             except ClientError as error:
@@ -81,12 +88,14 @@ class FileCalls(abc.ABC):
         return self._call("Summary", request, timeout_s=math.inf, reads=True)  # type: ignore[no-any-return]
 
     def junctions(self, volume: str, path: bytes = b"") -> list[admin_pb2.Junction]:
-        """The volume's own junctions below a directory, by path."""
+        """Return the volume's own junctions below a directory, sorted by path."""
         pages = self._pieces("ListJunctions", admin_pb2.ListJunctionsRequest(volume=volume, path=path))
-        return sorted((one for page in pages for one in page.junctions), key=lambda one: one.path)
+        return sorted((junction for page in pages for junction in page.junctions), key=lambda junction: junction.path)
 
     def sync_changelog(self, volume: str = "") -> None:
-        """Wait until the changelog has the changes that are now in the mounts' journals: of one volume, or of all."""
+        """Wait until the changelog contains all changes that are now in the mounts' journals. An empty `volume` means all
+        volumes.
+        """
         self._call("Changelog.Sync", changelog_pb2.SyncRequest(volume=volume), reads=True)
 
     @abc.abstractmethod

@@ -1,4 +1,4 @@
-"""What the error of a call to an admin port says about that call."""
+"""Interprets the gRPC errors of admin calls."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ def trailers_of(error: grpc.RpcError) -> dict[str, str]:
 
 
 def is_interruption(error: grpc.RpcError) -> bool:
-    """Whether the node may have worked on the call until it lost its leadership, the volume, or the connection."""
+    """Return whether the node may have started the call before it lost its leadership, the volume or the connection."""
     was_sent = error.code() is grpc.StatusCode.UNAVAILABLE and NOT_SENT not in (error.details() or "")
     return was_sent and trailers_of(error).get("keelfs-reason") in ("not-leader", "moving", None)

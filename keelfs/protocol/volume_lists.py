@@ -1,4 +1,4 @@
-"""Joins the lists of volumes that the Raft groups give, each at its own time."""
+"""Merges the Raft groups' volume lists, which are taken at different times."""
 
 from __future__ import annotations
 
@@ -10,18 +10,21 @@ from keelfs.protos.admin_pb2 import ListVolumesReply, Volume
 
 
 def joined_volumes(lists: Iterable[Iterable[Volume]]) -> list[Volume]:
-    """Join lists, by name. A volume that moves meanwhile may be in two of them, or in none."""
-    found = {(one.name, one.id): one for listed in lists for one in listed if not one.outdated}  # a restore can repeat a number
-    return [found[key] for key in sorted(found)]
+    """Merge volume lists and sort by name. A volume that is being moved may be in two of the lists, or in none."""
+    # The key includes the name because a restore can reuse a volume's ID.
+    unique = {(volume.name, volume.id): volume for volumes in lists for volume in volumes if not volume.outdated}
+    return [unique[key] for key in sorted(unique)]
 
 
 def all_volumes(lists: Collection[ListVolumesReply], by_name: Callable[[str], Volume]) -> list[Volume]:
-    """Join the lists of all groups, and ask by name for the volumes that are in none. Raises ClientError."""
-    found = joined_volumes(one.volumes for one in lists)
-    for name in {name for one in lists for name in (*one.unlisted, *one.placed)} - {one.name for one in found}:
+    """Merge the lists of all groups, and look up by name any volume that they missed. Raises ClientError."""
+    volumes = joined_volumes(reply.volumes for reply in lists)
+    expected_names = {name for reply in lists for name in (*reply.unlisted, *reply.placed)}
+    for name in expected_names - {volume.name for volume in volumes}:
         try:
-            found.append(by_name(name))
+            volumes.append(by_name(name))
         except ClientError as error:
-            if error.errno not in (errno.ENOENT, errno.EBADMSG):  # only reserved; or damaged, and fsck needs the list
+            # Skip a name that is only reserved (ENOENT). Also skip a damaged volume (EBADMSG), because fsck needs this list.
+            if error.errno not in (errno.ENOENT, errno.EBADMSG):
                 raise
-    return joined_volumes([found])
+    return joined_volumes([volumes])

@@ -1,9 +1,9 @@
 """The only translator between protobuf and the core's values.
 
 `decode_frame` and `decode_request` parse what a client sends, `accept` turns a change into an operation, and `encode_*` turn
-results into responses. Decoding is pure and total: the same bytes give the same operation when they arrive and when they are
-replayed. `accept` also refuses what must not enter the log. What is in the log has passed once and is not checked again
-(`decode_change`), so that a limit may be lowered without making an old log unreadable.
+results into responses. Decoding is pure and total: the same bytes give the same operation on arrival and on replay. `accept`
+also rejects changes that must not enter the log. Logged changes are not validated again (`decode_change`), so a limit can be
+lowered without making an old log unreadable.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ if TYPE_CHECKING:
 FRAME_BYTES_MAX: Final = 8 << 20
 REQUESTS_MAX: Final = 4096
 RELEASED_MAX: Final = 65536
-#: A session that comes to HELD_MAX has further creates in flight, and holds what they make.
+#: Above HELD_MAX, because a session that reaches that limit may still have creates in flight, which open more inodes.
 OPEN_INODES_MAX: Final = HELD_MAX + (1 << 14)
 NAME_BYTES_MAX: Final = 4096  # beyond the file system's own limit, so that the core gives the right errno
 PATH_BYTES_MAX: Final = 4096
 SLICES_MAX: Final = 1024
-#: A Run: its inline data, and the other fields of its steps.
+#: The size limit of a Run: its inline data plus the other fields of its steps.
 RUN_BYTES_MAX: Final = SPILL_MAX + (256 << 10)
 FINISHED_MAX: Final = 1024
 READS_MAX: Final = 1024
@@ -59,7 +59,7 @@ ALLOCATION_MAX: Final = 1 << 20
 RETURNED_MAX: Final = 1024
 GROUPS_MAX: Final = 65536
 DIGEST_BYTES: Final = 32
-DETAIL_CHARS_MAX: Final = 256  # of a failure in a receipt
+DETAIL_CHARS_MAX: Final = 256  # the error message stored in a receipt
 #: A request up to this size goes into the log as it was received; see `without_padding`.
 VERBATIM_BYTES_MAX: Final = 128
 PROTOCOL: Final = 1
@@ -67,21 +67,21 @@ PROTOCOL: Final = 1
 
 def messages_of(carrier: Any) -> dict[str, Descriptor]:
     """The messages in the `oneof op` of a Request or an Item, by kind."""
-    return {one.name: one.message_type for one in carrier.DESCRIPTOR.oneofs_by_name["op"].fields if one.message_type}
+    return {field.name: field.message_type for field in carrier.DESCRIPTOR.oneofs_by_name["op"].fields if field.message_type}
 
 
-_KINDS: Final = {one.number: one.name for one in meta_pb2.Request.DESCRIPTOR.fields if one.containing_oneof}
+_KINDS: Final = {field.number: field.name for field in meta_pb2.Request.DESCRIPTOR.fields if field.containing_oneof}
 _MESSAGES: Final = messages_of(meta_pb2.Request)
 if _unmatched := _MESSAGES.keys() ^ operations.REQUESTS.keys():
     raise TypeError(f"each request needs a message and a declaration, and these have only one: {sorted(_unmatched)}")
 _OUTLINE_FIELDS: Final = len(meta_pb2.Request.DESCRIPTOR.fields) - len(_KINDS) + 1
-#: The changes that depend on nothing in their session, so that another session may try them again.
+#: The changes that may carry a ticket. They depend on no session state, so another session can retry them.
 _WITH_TICKET: Final = operations.changes_with(Retry.IF_UNSENT) - operations.changes_that(Does.OPEN)
 _PERIOD_BYTES_MAX: Final = 32
 _NS: Final = 1_000_000_000
 _SYMLINK: Final = 10
-_KEPT_CREDS_MAX: Final = 4096
-_kept_creds: BoundedMap[tuple[int, int], ops.Cred] = BoundedMap(_KEPT_CREDS_MAX)
+_CACHED_CREDS_MAX: Final = 4096
+_cached_creds: BoundedMap[tuple[int, int], ops.Cred] = BoundedMap(_CACHED_CREDS_MAX)
 
 
 class FrameError(FormatError):
@@ -101,22 +101,25 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
         raise _undecodable(f"not a ClientFrame ({len(raw)} bytes)", error) from error
     if len(frame.requests) > REQUESTS_MAX:
         raise FrameError(f"{len(frame.requests)} requests in one frame; the limit is {REQUESTS_MAX}")
-    if len(raw) > RELEASED_MAX:  # most frames are too short for that
-        for what, inodes in (("released", frame.released), ("opened", frame.opened), ("returned", frame.returned)):
+    if len(raw) > RELEASED_MAX:  # a shorter frame cannot exceed these limits
+        for field, inodes in (("released", frame.released), ("opened", frame.opened), ("returned", frame.returned)):
             if len(inodes) > RELEASED_MAX:
-                raise FrameError(f"{len(inodes)} {what} inodes in one frame; the limit is {RELEASED_MAX}")
+                raise FrameError(f"{len(inodes)} {field} inodes in one frame; the limit is {RELEASED_MAX}")
     if not frame.HasField("attach"):
         return frame
     if len(frame.attach.open_inodes) > OPEN_INODES_MAX:
         raise FrameError(f"{len(frame.attach.open_inodes)} open inodes in one attach; the limit is {OPEN_INODES_MAX}")
     if len(frame.attach.new_secret) not in (0, RANDOM_BYTES):
-        raise FrameError(f"a new secret of {len(frame.attach.new_secret)} bytes; it has {RANDOM_BYTES}")
+        raise FrameError(f"a new secret of {len(frame.attach.new_secret)} bytes; it must have {RANDOM_BYTES}")
     frame.DiscardUnknownFields()
-    return copy.copy(frame)  # this frees the memory of the discarded fields; an attach may wait long
+    return copy.copy(frame)  # copying frees the discarded fields, which matters because an attach can be queued for long
 
 
 def decode_request(raw: bytes) -> meta_pb2.Request:
-    """One request of a frame. It may take megabytes, so keep `raw` instead while it waits. Raises FrameError."""
+    """Decode one request of a frame. Raises FrameError.
+
+    The decoded message can occupy megabytes, so keep only `raw` while a request is queued.
+    """
     try:
         return decoding.decode(meta_pb2.Request, raw)
     except DecodeError as error:
@@ -124,28 +127,29 @@ def decode_request(raw: bytes) -> meta_pb2.Request:
 
 
 def identify(raw: bytes) -> tuple[int, str]:
-    """The id and the kind of a request that is encoded in the usual way, without the cost of decoding it. For statistics."""
+    """Return the ID and kind of a canonically encoded request without fully decoding it. Used for statistics."""
     fields = dict(decoding.outline(raw, _OUTLINE_FIELDS))
-    return fields.get(meta_pb2.Request.ID_FIELD_NUMBER, 0), next((_KINDS[one] for one in fields if one in _KINDS), "")
+    return fields.get(meta_pb2.Request.ID_FIELD_NUMBER, 0), next((_KINDS[number] for number in fields if number in _KINDS), "")
 
 
 def decodable_together(requests: Sequence[bytes]) -> int:
-    """How many of the first requests together cost no more to decode than a single one may."""
+    """Return how many leading requests can be decoded together within the cost limit for a single request."""
     size = 0
-    for at, raw in enumerate(requests):
-        if (size := size + len(raw)) > decoding.SHORT_BYTES:
-            return max(at, 1)
+    for index, raw in enumerate(requests):
+        size += len(raw)
+        if size > decoding.SHORT_BYTES:
+            return max(index, 1)
     return len(requests)
 
 
-def _undecodable(what: str, error: DecodeError) -> FrameError:
-    return FrameError(str(error) if isinstance(error, decoding.TooManyFields) else what)
+def _undecodable(message: str, error: DecodeError) -> FrameError:
+    return FrameError(str(error) if isinstance(error, decoding.TooManyFields) else message)
 
 
 # --- checks of what a client sends ----------------------------------------------------------------------------------
 
 
-#: The greatest length of each field with bytes, text or a list, and the error for a longer one. A field is listed by its name,
+#: The maximum length of each field with bytes, text or a list, and the error for a longer one. A field is listed by its name,
 #: or by its message and name if it differs from others of that name.
 _LIMITS: Final = {
     **dict.fromkeys(("name", "name2", "hold"), (NAME_BYTES_MAX, errno.ENAMETOOLONG)),
@@ -174,16 +178,16 @@ _LIMITS: Final = {
 def _check(message: Any, kind: str) -> None:
     """Raise FsError if a change must not enter the log."""
     _, limits, check = CHANGES[kind]
-    for field, most, number in limits:
-        if (length := len(getattr(message, field))) > most:
-            raise FsError(number, f"`{field}` of a {kind} request has the length {length}; the limit is {most}")
+    for field, max_length, code in limits:
+        if (length := len(getattr(message, field))) > max_length:
+            raise FsError(code, f"`{field}` of a {kind} request has the length {length}; the limit is {max_length}")
     if check is not None:
         check(message)
 
 
 def _check_rmdir(m: meta_pb2.RmDir) -> None:
     if m.mark and not m.mark.startswith(b"user."):
-        raise FsError(errno.EINVAL, "a mark is a user attribute")
+        raise FsError(errno.EINVAL, "a mark must be a user attribute")
 
 
 def _check_snapshot(m: meta_pb2.CreateSnapshot) -> None:
@@ -204,7 +208,8 @@ def _check_run(m: meta_pb2.Run) -> None:
     if m.ByteSize() > RUN_BYTES_MAX:
         raise FsError(errno.E2BIG, f"a run has at most {RUN_BYTES_MAX} bytes")
     for step in m.steps:
-        if not is_step(step, kind := step.WhichOneof("op") or ""):
+        kind = step.WhichOneof("op") or ""
+        if not is_step(step, kind):
             raise FsError(errno.EINVAL, f"this {kind or 'empty request'} cannot be a step of a run; send it alone")
         _check(getattr(step, kind), kind)
 
@@ -217,7 +222,7 @@ def is_step(request: meta_pb2.Request, kind: str) -> bool:
 
 
 def _check_inline(pieces: Iterable[meta_pb2.NewSlice], *, spills: bool) -> None:
-    """Bound the bytes that slices bring into the log: their inline data, and the names of their classes."""
+    """Limit the bytes that slices add to the log: their inline data and their storage class names."""
     limit, extra = (SPILL_MAX, SPILL_EXTRA_BYTES) if spills else (INLINE_MAX, 0)
     total = 0
     for piece in pieces:
@@ -265,24 +270,29 @@ def _check_clone(m: meta_pb2.Clone) -> None:
 
 
 def decode_cred(cred: meta_pb2.Cred) -> ops.Cred:
-    """Who asks. With `skip_checks` the groups do not matter, and few users share all requests: those are kept. The one limit
-    that is checked in decoding, since nothing else looks at the groups: FsError."""
+    """Decode the caller's credentials. Raises FsError if there are too many groups.
+
+    This is the only limit that is checked during decoding, because nothing else inspects the groups. With `skip_checks` the
+    groups are ignored and the result is cached, since most requests come from a few users.
+    """
     if not cred.skip_checks:
         if len(cred.groups) + len(cred.barring) > GROUPS_MAX:
             raise FsError(errno.EINVAL, f"more than {GROUPS_MAX} groups")
         return ops.Cred(cred.uid, cred.gid, tuple(cred.groups), False, tuple(cred.barring), cred.limited)
     key = (cred.uid, cred.gid)
-    kept = _kept_creds.get(key)
-    if kept is None:
-        _kept_creds.put(key, kept := ops.Cred(cred.uid, cred.gid, skip_checks=True))
-    return kept
+    cached = _cached_creds.get(key)
+    if cached is None:
+        cached = ops.Cred(cred.uid, cred.gid, skip_checks=True)
+        _cached_creds.put(key, cached)
+    return cached
 
 
 def _checked(m: meta_pb2.SetAttr | meta_pb2.SetXattr | meta_pb2.RemoveXattr) -> ops.OwnerCheck:
     if not m.HasField("checked"):
         return ops.UNCHECKED
     check = m.checked
-    uid, gid = check.uid if check.HasField("uid") else None, check.gid if check.HasField("gid") else None
+    uid = check.uid if check.HasField("uid") else None
+    gid = check.gid if check.HasField("gid") else None
     return ops.OwnerCheck(uid, gid, check.clears_setgid)
 
 
@@ -299,7 +309,9 @@ def _slice(s: meta_pb2.NewSlice) -> ops.NewSlice:
 def _create_file(m: meta_pb2.CreateFile) -> ops.Op:
     has = m.HasField
     file = (Ino(m.parent), m.name, m.mode, m.umask, decode_cred(m.cred), m.ino, m.atime_ns, m.mtime_ns, m.ctime_ns)
-    uid, gid, chmod = m.uid if has("uid") else None, m.gid if has("gid") else None, m.chmod if has("chmod") else None
+    uid = m.uid if has("uid") else None
+    gid = m.gid if has("gid") else None
+    chmod = m.chmod if has("chmod") else None
     return ops.CreateFile(*file, _slice(m.data) if has("data") else None, uid, gid, chmod, m.spills, m.kill_priv)
 
 
@@ -324,7 +336,7 @@ def _compact_chunk(m: meta_pb2.CompactChunk) -> ops.Op:
 
 
 def _repack(m: meta_pb2.Repack) -> ops.Op:
-    copies = tuple([CopiedRange(one.slice, one.off, one.len, one.to) for one in m.copies])
+    copies = tuple([CopiedRange(span.slice, span.off, span.len, span.to) for span in m.copies])
     return ops.Repack(m.slice, m.size, copies, tuple(zip(map(Ino, m.inodes), m.chunks, strict=False)), m.digests)
 
 
@@ -338,17 +350,20 @@ _COPIES: Final = {
 
 
 def message_fields(op: type[Any], message: Descriptor) -> dict[str, str]:
-    """Map each field of an operation to that of its message. Raises TypeError unless the two have the same fields."""
-    known = message.fields_by_name
-    names = {name: name if name in known else f"{name}_id" for name in op.__slots__}  # `volume` may be `volume_id`
-    if set(names.values()) != set(known):
+    """Map an operation's field names to its message's field names. Raises TypeError unless they correspond one to one."""
+    proto_fields = message.fields_by_name
+    names = {name: name if name in proto_fields else f"{name}_id" for name in op.__slots__}  # `volume` may be `volume_id`
+    if set(names.values()) != set(proto_fields):
         raise TypeError(f"{op.__name__} and {message.full_name} have different fields; make them equal, or write a decoder")
     return names
 
 
 def copying_decoder(op: type[Any], message: Descriptor) -> Callable[[Any], ops.Op]:
-    """Generate the decoder of a message that has the fields of its operation. Like the methods of a dataclass it is compiled,
-    because a loop over the fields would slow every change down."""
+    """Generate a decoder for a message that has the same fields as its operation.
+
+    The decoder is compiled from source, like the methods of a dataclass, because looping over the fields would slow down every
+    change.
+    """
     arguments = [_COPIES[op.__annotations__[field]].format(name) for field, name in message_fields(op, message).items()]
     scope = {"op": op, "decode_cred": decode_cred, "_checked": _checked}
     decode: Callable[[Any], ops.Op] = eval(f"lambda m: op({', '.join(arguments)})", scope)
@@ -356,7 +371,7 @@ def copying_decoder(op: type[Any], message: Descriptor) -> Callable[[Any], ops.O
 
 
 class ChangeDecoder(NamedTuple):
-    """A kind of change that clients send: its message's decoder, its rows of _LIMITS, and any further check."""
+    """How to handle one kind of change: its decoder, its rows of _LIMITS, and an optional extra check."""
 
     decode: Callable[[Any], ops.Op]
     limits: tuple[tuple[str, int, int], ...]
@@ -379,7 +394,7 @@ _BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], op
 }
 
 
-def _change(kind: str) -> ChangeDecoder:
+def _build_decoder(kind: str) -> ChangeDecoder:
     """Build the decoder for a kind of change. Raises TypeError if nothing would bound its size in the log."""
     message, limits = _MESSAGES[kind], []
     for field in message.fields:
@@ -391,23 +406,28 @@ def _change(kind: str) -> ChangeDecoder:
     return ChangeDecoder(decode or copying_decoder(operations.OPERATIONS[kind], message), tuple(limits), check)
 
 
-CHANGES: Final = {kind: _change(kind) for kind in operations.CHANGES}
+CHANGES: Final = {kind: _build_decoder(kind) for kind in operations.CHANGES}
 assert _BY_HAND.keys() <= CHANGES.keys(), "a row of _BY_HAND belongs to no change, so it would never run"
 _WITH_CRED: Final = frozenset(kind for kind in CHANGES if "cred" in _MESSAGES[kind].fields_by_name)
 
 
 def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
-    """The operation of a change that a client has sent; `kind` is a key of CHANGES. Raises FsError if it must not enter the
-    log."""
-    _check(message := getattr(request, kind), kind)
+    """Validate a client's change and return its operation. `kind` is a key of CHANGES.
+
+    Raises FsError if the change must not enter the log.
+    """
+    message = getattr(request, kind)
+    _check(message, kind)
     if request.ticket:
         _check_ticket(request, kind)
     return CHANGES[kind].decode(message)
 
 
 def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
-    """Encode an accepted change without what decoding ignores: unknown fields, overridden ones, and unused groups. The limits
-    of its kind then bound its size in the log."""
+    """Encode an accepted change without the parts that decoding ignores: unknown fields, overridden fields and unused groups.
+
+    Otherwise a client could use them as padding, and the field limits would not bound the change's size in the log.
+    """
     request.DiscardUnknownFields()
     _strip(request, kind)
     for step in request.run.steps:
@@ -424,7 +444,7 @@ def _strip(request: meta_pb2.Request, kind: str) -> None:
 
 
 def decode_change(raw: bytes) -> tuple[ops.Op, meta_pb2.Request]:
-    """A logged change: its operation and its request. Raises CorruptState if no version of this program can have logged it."""
+    """Decode a logged change into its operation and request. Raises CorruptState if it is invalid or of an unknown kind."""
     try:
         request = meta_pb2.Request.FromString(raw)
     except DecodeError as error:
@@ -438,7 +458,7 @@ def decode_change(raw: bytes) -> tuple[ops.Op, meta_pb2.Request]:
 # --- results -> responses -------------------------------------------------------------------------------------------
 
 
-#: By kind, the fields of a Response for `Result.first` and `Result.count`, unless they are `cookie` and `affected`.
+#: The Response fields that carry `Result.first` and `Result.count`, by kind. The defaults are `cookie` and `affected`.
 _FIRST_FIELDS: Final = {"allocate_ids": "first_id"} | dict.fromkeys(
     ("create_snapshot", "delete_snapshot", "hold_snapshot"), "snapshot"
 )
@@ -447,7 +467,9 @@ _COUNT_FLAGS: Final = {"setattr": "has_more", "set_lock": "queued", "cancel_lock
 
 
 def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
-    """The layout of protos/attr_layout.py. `shift` is 0 for versions that a mount counts itself."""
+    """Encode an inode's attributes in the layout of protos/attr_layout.py. `shift` is 0 for versions that a mount counts
+    itself.
+    """
     (
         ino,
         mode,
@@ -502,7 +524,7 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
 
 
 def encode_result(frame: meta_pb2.ServerFrame, request_id: int, kind: str, result: ops.Result) -> None:
-    """Add the answer to a change."""
+    """Add the response for a change's result to a frame."""
     if kind == "settle":
         result = _outcome(result)
     if result.errno:
@@ -512,8 +534,10 @@ def encode_result(frame: meta_pb2.ServerFrame, request_id: int, kind: str, resul
 
 
 def _outcome(settled: ops.Result) -> ops.Result:
-    """The success or failure that the result of a Settle reports (core/receipts.py)."""
-    if settled.errno:  # a full log must not pass for the outcome, because an earlier attempt may have succeeded
+    """Extract the original change's outcome from the result of a Settle (core/receipts.py)."""
+    if settled.errno:
+        # The Settle itself failed. Do not report a full log as the change's outcome, because an earlier attempt may have
+        # succeeded.
         return ops.Result(errno.EAGAIN if settled.errno == errno.ENOSPC else settled.errno, settled.detail)
     if settled.inode is not None:
         return ops.Result(inode=settled.inode)
@@ -522,7 +546,7 @@ def _outcome(settled: ops.Result) -> ops.Result:
 
 
 def encode_success(response: meta_pb2.Response, kind: str, result: ops.Result, shift: int) -> None:
-    """Fill a response from the result of a change of this kind. `shift`: see encode_attr."""
+    """Fill a response from the result of a successful change. `shift` is passed to `encode_attr`."""
     if result.inode is not None:
         response.attr = encode_attr(result.inode, shift)
     if result.parent is not None:
@@ -558,7 +582,7 @@ def encode_slices(response: meta_pb2.Response, slices: Slices) -> int:
 
 
 def encode_error(frame: meta_pb2.ServerFrame, request_id: int, error: FsError) -> None:
-    """Add a refusal."""
+    """Add an error response to a frame."""
     frame.responses.add(id=request_id, errno=error.errno, detail=printable(error.detail))
 
 

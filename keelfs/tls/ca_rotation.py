@@ -33,18 +33,19 @@ _OLD: Final = f"{CA_NAME}.old.pem"
 
 
 def add_ca(directory: Path, *, days: int = certificates.CA_DAYS, is_key_lost: bool = False) -> str:
-    """Add a new CA to ca.crt, and return its name. The old one still signs, because nobody trusts the new one yet."""
+    """Add a new CA to ca.crt, and return its name. The old CA keeps signing, because no machine trusts the new one yet."""
     with _locked(directory):
         is_key_lost = is_key_lost and not os.path.lexists(directory / f"{CA_NAME}.key")
-        signer, trusted = _issuer(directory) if is_key_lost else load_ca(directory)[0], load_certificates(directory / _TRUSTED)
-        old = None if is_key_lost else _old(directory)
+        signer = _issuer(directory) if is_key_lost else load_ca(directory)[0]
+        trusted = load_certificates(directory / _TRUSTED)
+        old = None if is_key_lost else _old_ca(directory)
         if old is None:
             _write(directory / _OLD, [signer])
         elif old != signer:
             return common_name(signer.subject)
         if not (directory / _NEW_KEY).exists():
             certificates.write_key(directory / _NEW_KEY, ec.generate_private_key(ec.SECP256R1()))
-        new = _waiting(directory)
+        new = _pending_ca(directory)
         if new is None:
             new = certificates.self_signed(certificates.load_key(directory / _NEW_KEY), days)
             _write(directory / _TRUSTED, [*trusted, new])
@@ -52,12 +53,12 @@ def add_ca(directory: Path, *, days: int = certificates.CA_DAYS, is_key_lost: bo
 
 
 def reissue(directory: Path, *, days: int = certificates.LEAF_DAYS) -> list[Path]:
-    """Make the new CA the one that signs, and replace the certificates of the old one and their keys. Returns those."""
-    with _locked(directory) as opened:
-        old = _old(directory)
-        if old is not None and _waiting(directory) is not None:
+    """Make the new CA the signer, and reissue the old CA's certificates with new keys. Return their paths."""
+    with _locked(directory) as directory_fd:
+        old = _old_ca(directory)
+        if old is not None and _pending_ca(directory) is not None:
             os.replace(directory / _NEW_KEY, directory / f"{CA_NAME}.key")
-            os.fsync(opened)
+            os.fsync(directory_fd)
         if old is None or old == load_ca(directory)[0]:
             raise CertificateError(f"{directory}: there is no new CA; begin with: keelfs cluster certs add-ca {directory}")
         return [certificates.renew(path, days=days) for path in _issued(directory, old)]
@@ -66,29 +67,29 @@ def reissue(directory: Path, *, days: int = certificates.LEAF_DAYS) -> list[Path
 def drop_ca(directory: Path) -> str | None:
     """Remove the old CA from ca.crt, and return its name; None if there is none."""
     with _locked(directory):
-        signer, old = load_ca(directory)[0], _old(directory)
+        signer, old = load_ca(directory)[0], _old_ca(directory)
         if old is not None:
             if old == signer or _issued(directory, old):
                 raise CertificateError(
                     f"{directory}: the old CA is still in use; first run: keelfs cluster certs reissue {directory}"
                 )
-            _write(directory / _TRUSTED, [one for one in load_certificates(directory / _TRUSTED) if one != old])
+            _write(directory / _TRUSTED, [ca for ca in load_certificates(directory / _TRUSTED) if ca != old])
         (directory / _OLD).unlink(missing_ok=True)
         return common_name(old.subject) if old is not None else None
 
 
 def _issuer(directory: Path) -> Certificate:
-    """The CA that has signed the directory's certificates. ca.crt may also have that of a mirror."""
-    found = [one for one in load_certificates(directory / _TRUSTED) if _issued(directory, one)]
-    if len(found) != 1:
+    """Return the CA that signed the directory's certificates. ca.crt may also contain a mirror's CA."""
+    issuers = [ca for ca in load_certificates(directory / _TRUSTED) if _issued(directory, ca)]
+    if len(issuers) != 1:
         raise CertificateError(
-            f"{directory}: {len(found) or 'no'} CAs in ca.crt have signed certificates here. Put the NAME.crt of each node and "
-            "client of the lost CA here, and no others; their keys are not needed"
+            f"{directory}: {len(issuers) or 'no'} CAs in ca.crt have signed certificates here. Put the NAME.crt of each node "
+            "and client of the lost CA here, and no others; their keys are not needed"
         )
-    return found[0]
+    return issuers[0]
 
 
-def _old(directory: Path) -> Certificate | None:
+def _old_ca(directory: Path) -> Certificate | None:
     """The CA that is being replaced."""
     if not (directory / _OLD).exists():
         return None
@@ -96,7 +97,7 @@ def _old(directory: Path) -> Certificate | None:
     return old if old in load_certificates(directory / _TRUSTED) else None
 
 
-def _waiting(directory: Path) -> Certificate | None:
+def _pending_ca(directory: Path) -> Certificate | None:
     """The new CA, if it is in ca.crt and does not sign yet."""
     if not (directory / _NEW_KEY).exists():
         return None
@@ -109,14 +110,14 @@ def _issued(directory: Path, ca: Certificate) -> list[Path]:
 
 
 def _write(path: Path, content: Iterable[Certificate]) -> None:
-    write_file(path, b"".join(one.public_bytes(Encoding.PEM) for one in content), 0o644, replace=True)
+    write_file(path, b"".join(certificate.public_bytes(Encoding.PEM) for certificate in content), 0o644, replace=True)
 
 
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[int]:
-    """Run one step at a time. Yields the open directory."""
+    """Lock the directory so that only one step runs at a time, and yield its file descriptor."""
     try:
-        with locked_directory(directory) as opened:
-            yield opened
+        with locked_directory(directory) as directory_fd:
+            yield directory_fd
     except OSError as error:
         raise CertificateError(f"{error.filename or directory}: {error.strerror}") from error

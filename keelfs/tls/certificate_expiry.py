@@ -1,4 +1,4 @@
-"""When servers, mounts and commands warn about `certificate_expires_s`, and in which words. 0 means no certificate."""
+"""The thresholds and wording of warnings about expiring certificates. A `certificate_expires_s` of 0 means no certificate."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 #: Replacing a CA touches every machine, and may have to wait for a maintenance window.
 WARN_BEFORE_S: Final = 90 * 86400
-#: From then on, a node's certificate makes the cluster unhealthy. Grants, which are often short, warn only this early.
+#: This close to expiry, a node's certificate makes the cluster unhealthy. Warnings about grants, often short-lived, start here.
 URGENT_BEFORE_S: Final = 7 * 86400
 REMIND_S: Final = 6 * 3600
 ADVICE: Final = "renew it with `keelfs cluster certs renew`, or replace the CA with `keelfs cluster certs add-ca`"
@@ -22,10 +22,10 @@ def date(expires_s: int) -> str:
 
 
 class Reminder:
-    """Limits the rate of the warning in a log."""
+    """Rate-limits the expiry warning in a log."""
 
-    def __init__(self, what: str = "the certificate or its CA", advice: str = ADVICE, before_s: int = WARN_BEFORE_S) -> None:
-        self._what = what
+    def __init__(self, subject: str = "the certificate or its CA", advice: str = ADVICE, before_s: int = WARN_BEFORE_S) -> None:
+        self._subject = subject
         self._advice = advice
         self._before_s = before_s
         self._next_s = 0.0
@@ -35,4 +35,4 @@ class Reminder:
         if not is_near(expires_s, now_s, self._before_s) or now_s < self._next_s:
             return ""
         self._next_s = now_s + REMIND_S
-        return f"{self._what} expires on {date(expires_s)}; {self._advice}"
+        return f"{self._subject} expires on {date(expires_s)}; {self._advice}"

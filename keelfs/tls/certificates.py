@@ -9,7 +9,7 @@ Rules:
 
 EC P-256, because every TLS library of the last ten years supports it and a handshake costs a fraction of RSA's.
 
-Not here: use of the files in TLS (tls.py), and messages for users (keelfs/cli/commands/certs.py).
+contexts.py uses the files for TLS, and keelfs/cli/commands/certs.py has the commands.
 """
 
 from __future__ import annotations
@@ -79,15 +79,15 @@ class Description:
 
 def principals(uris: Iterable[str]) -> tuple[Principal, ...]:
     """The KeelFS names among a certificate's URIs; other URIs are ignored."""
-    found = []
+    identities = []
     for uri in uris:
         for prefix, kind in ((NODE_URI, "node"), (CLIENT_URI, "client")):
             if uri.startswith(prefix) and NAME.fullmatch(uri.removeprefix(prefix)):
-                found.append(Principal(kind, uri.removeprefix(prefix)))
-    return tuple(found)
+                identities.append(Principal(kind, uri.removeprefix(prefix)))
+    return tuple(identities)
 
 
-# -- making -----------------------------------------------------------------------------------------------------------------
+# -- creating---------------------------------------------------------------------------------------------------------------
 
 
 def make_ca(directory: Path, *, days: int = CA_DAYS, clock: Callable[[], float] = time.time) -> Path:
@@ -100,7 +100,7 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, clock: Callable[[], float] 
 
 
 def self_signed(key: ec.EllipticCurvePrivateKey, days: int, clock: Callable[[], float] = time.time) -> x509.Certificate:
-    """The certificate of a new CA, with a name of its own."""
+    """Create the self-signed certificate of a new CA, with a random name."""
     name = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, "KeelFS"),
@@ -134,8 +134,11 @@ def make_client(directory: Path, name: str, *, days: int = LEAF_DAYS, clock: Cal
 
 
 def renew(path: Path, *, hosts: Sequence[str] = (), days: int = LEAF_DAYS, clock: Callable[[], float] = time.time) -> Path:
-    """Replace a node's or client's certificate and key, for the same name and addresses, signed by the CA in the same
-    directory. A node's also gets `hosts`. Running processes read the files again. Raises CertificateError."""
+    """Replace a node's or client's certificate and key, keeping its name and addresses. Raises CertificateError.
+
+    The CA in the same directory signs the new certificate. `hosts` are added to a node's addresses. Running processes reload
+    the files.
+    """
     old, directory = describe(path), path.parent
     if old.kind not in ("node", "client"):
         raise CertificateError(
@@ -143,9 +146,9 @@ def renew(path: Path, *, hosts: Sequence[str] = (), days: int = LEAF_DAYS, clock
         )
     if hosts and old.kind != "node":
         raise CertificateError(f"{path}: it is a client's certificate, and only those of nodes name hosts")
-    load_ca(directory)  # its errors name the user's directory, not the temporary one
-    with tempfile.TemporaryDirectory(prefix=".renewed-", dir=directory) as made:
-        draft = Path(made)
+    load_ca(directory)  # fail here, so that errors name the user's directory and not the temporary one
+    with tempfile.TemporaryDirectory(prefix=".renewed-", dir=directory) as temp_dir:
+        draft = Path(temp_dir)
         for name in (f"{CA_NAME}.crt", f"{CA_NAME}.key"):
             (draft / name).symlink_to(f"../{name}")
         if old.kind == "node":
@@ -159,24 +162,27 @@ def renew(path: Path, *, hosts: Sequence[str] = (), days: int = LEAF_DAYS, clock
 
 
 def extend_if_due(path: Path, *, clock: Callable[[], float] = time.time) -> bool:
-    """Sign a certificate again if less than a third of its time is left, and the key of its CA is in the same directory.
-    Returns whether it did. Its key, names and lifetime stay. So only one file changes, and no crash or second caller can leave
-    a certificate without its key. Raises CertificateError."""
+    """Re-sign a certificate if less than a third of its lifetime remains and its CA's key is in the same directory.
+
+    Return whether it was re-signed. Its key, names and lifetime are unchanged. Only one file is replaced, so neither a crash
+    nor a concurrent call can leave a certificate without its key. Raises CertificateError.
+    """
     if not os.access(path.with_name(f"{CA_NAME}.key"), os.R_OK):
         return False
     old, *chain = load_certificates(path)
     begin_s, end_s, now_s = old.not_valid_before_utc.timestamp(), old.not_valid_after_utc.timestamp(), clock()
     lifetime = old.not_valid_after_utc - old.not_valid_before_utc - BACKDATED
-    has_begun = begin_s <= now_s  # not if it was made while the clock was ahead
+    has_begun = begin_s <= now_s  # false if it was issued while the clock was ahead
     if has_begun and end_s - now_s > lifetime.total_seconds() / 3:
         return False
-    (ca, ca_key), key = load_ca(path.parent), old.public_key()
-    is_last = has_begun and old.not_valid_after_utc >= ca.not_valid_after_utc
-    if is_last or chain or not issued_by(old, (ca,)) or not isinstance(key, ec.EllipticCurvePublicKey):
+    ca, ca_key = load_ca(path.parent)
+    key = old.public_key()
+    expires_with_ca = has_begun and old.not_valid_after_utc >= ca.not_valid_after_utc
+    if expires_with_ca or chain or not issued_by(old, (ca,)) or not isinstance(key, ec.EllipticCurvePublicKey):
         return False
     builder = _builder(old.subject, ca.subject, key, max(lifetime.days, 1), clock, not_later=ca.not_valid_after_utc)
-    for one in old.extensions:
-        builder = builder.add_extension(one.value, one.critical)
+    for extension in old.extensions:
+        builder = builder.add_extension(extension.value, extension.critical)
     write_file(path, builder.sign(ca_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM), 0o644, replace=True)
     return True
 
@@ -190,8 +196,10 @@ def make_all(
     days: int = LEAF_DAYS,
     clock: Callable[[], float] = time.time,
 ) -> list[Path]:
-    """Create a CA and the certificates of nodes, all at the same `hosts`, and of clients. Checks everything before it creates
-    anything. Raises CertificateError."""
+    """Create a CA and certificates for `nodes` and `clients`, and return their paths. All nodes get the same `hosts`.
+
+    The arguments are validated before any file is created. Raises CertificateError.
+    """
     names = [*nodes, *clients]
     for name in names:
         _check_name(name)
@@ -201,13 +209,13 @@ def make_all(
         _general_name(host)
     for name in (CA_NAME, *names):
         _require_absent(directory, name)
-    made = [make_ca(directory, clock=clock)]
-    made += [make_node(directory, name, hosts, days=days, clock=clock) for name in nodes]
-    return made + [make_client(directory, name, days=days, clock=clock) for name in clients]
+    paths = [make_ca(directory, clock=clock)]
+    paths += [make_node(directory, name, hosts, days=days, clock=clock) for name in nodes]
+    return paths + [make_client(directory, name, days=days, clock=clock) for name in clients]
 
 
 def make_missing(directory: Path, client: str, nodes: Iterable[str], hosts: Sequence[str]) -> None:
-    """Create those of a CA and the certificates of a client and nodes that do not exist. Raises CertificateError."""
+    """Create the CA, the client's certificate and the nodes' certificates, skipping any that exist. Raises CertificateError."""
 
     def missing(name: str) -> bool:
         return not (directory / f"{name}.crt").exists()
@@ -318,10 +326,10 @@ def common_name(name: x509.Name) -> str:
 
 def _description(path: Path, certificate: x509.Certificate) -> Description:
     names = alternative_names(certificate)
-    found = principals(names[1])
+    identities = principals(names[1])
     name = common_name(certificate.subject)
-    if len(found) == 1:
-        kind, name = found[0].kind, found[0].name
+    if len(identities) == 1:
+        kind, name = identities[0].kind, identities[0].name
     else:
         kind = "ca" if is_ca(certificate) else "other"
     return Description(
@@ -340,7 +348,7 @@ def describe_all(place: Path) -> list[Description]:
     """Describe every certificate in a file, or in the *.crt files of a directory. Raises CertificateError."""
     with failing_as(f"{place}", CertificateError):
         paths = sorted(path for path in place.iterdir() if path.suffix == ".crt") if place.is_dir() else [place]
-    return [_description(path, one) for path in paths for one in load_certificates(path)]
+    return [_description(path, certificate) for path in paths for certificate in load_certificates(path)]
 
 
 def load_certificates(path: Path) -> list[x509.Certificate]:
@@ -388,7 +396,7 @@ def read_file(path: Path) -> bytes:
 
 
 def load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    """The CA that signs: the one in ca.crt whose key is ca.key. Raises CertificateError."""
+    """Load the signing CA: ca.key, and the matching certificate from ca.crt. Raises CertificateError."""
     path, key_path = directory / f"{CA_NAME}.crt", directory / f"{CA_NAME}.key"
     if not path.exists() and key_path.exists():
         raise CertificateError(f"{path} is missing beside the CA's key; copy it from any node or client")
@@ -407,8 +415,8 @@ def load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateK
 
 
 def certificate_of(key: ec.EllipticCurvePrivateKey, path: Path) -> x509.Certificate | None:
-    """The certificate in a file that belongs to this key. Raises CertificateError."""
-    return next((one for one in load_certificates(path) if one.public_key() == key.public_key()), None)
+    """Return the certificate in `path` that matches this key, or None. Raises CertificateError."""
+    return next((certificate for certificate in load_certificates(path) if certificate.public_key() == key.public_key()), None)
 
 
 def load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
@@ -425,8 +433,11 @@ def load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
 # -- files ------------------------------------------------------------------------------------------------------------------
 
 
-def _instead(name: str) -> str:
-    """The advice when files of that name exist. A cluster whose CA is replaced refuses all its old certificates."""
+def _advice_if_exists(name: str) -> str:
+    """Return the advice for a name whose files already exist.
+
+    It does not suggest recreating the CA, because the cluster would then reject all its existing certificates.
+    """
     if name == CA_NAME:
         return "add certificates of the same CA with 'keelfs cluster certs node|client', or name another directory"
     return "replace it with 'keelfs cluster certs renew', or choose another name"
@@ -435,7 +446,7 @@ def _instead(name: str) -> str:
 def _require_absent(directory: Path, name: str) -> None:
     for path in (directory / f"{name}.key", directory / f"{name}.crt"):
         if os.path.lexists(path):
-            raise CertificateError(f"{path} exists, and is not overwritten; {_instead(name)}")
+            raise CertificateError(f"{path} exists, and is not overwritten; {_advice_if_exists(name)}")
 
 
 def write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
@@ -462,6 +473,6 @@ def write_file(path: Path, data: bytes, mode: int, *, replace: bool = False) -> 
             file.write(data)
             os.fchmod(file.fileno(), mode)
     except FileExistsError as error:
-        raise CertificateError(f"{path} exists, and is not overwritten; {_instead(path.stem)}") from error
+        raise CertificateError(f"{path} exists, and is not overwritten; {_advice_if_exists(path.stem)}") from error
     except OSError as error:
         raise CertificateError(f"{path}: {error.strerror}") from error

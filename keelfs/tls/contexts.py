@@ -42,7 +42,7 @@ from keelfs.tls.certificates import (
 
 log = get_logger(__name__)
 
-_AGAIN_S: Final = 10.0  # invalid files are checked again after this time, changed or not: they may have become valid
+_RETRY_S: Final = 10.0  # invalid files are checked again after this time, changed or not: they may have become valid
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,22 +72,24 @@ class PemBytes:
 
 
 def server_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
-    """The TLS context for the side that accepts, which asks for the other's certificate. Raises CertificateError."""
+    """Create a server-side TLS context that requires a client certificate. Raises CertificateError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # no session resumption: a ticket would outlive a renewed certificate
-    context.set_alpn_protocols(["h2"])  # gRPC insists; who names no protocol gets none
+    context.set_alpn_protocols(["h2"])  # gRPC requires ALPN; clients that offer no protocol are unaffected
     return _prepare(context, files, clock)
 
 
 def client_port_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
-    """Like `server_context`, but a client may show no certificate: it may have a token. Raises CertificateError."""
+    """Like `server_context`, but the client certificate is optional, since a client may use a token. Raises
+    CertificateError.
+    """
     context = server_context(files, clock=clock)
     context.verify_mode = ssl.CERT_OPTIONAL
     return context
 
 
 def browser_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
-    """Like `client_port_context`, but a client that offers HTTP/1.1 gets that. Raises CertificateError."""
+    """Like `client_port_context`, but prefer HTTP/1.1 if the client offers it. Raises CertificateError."""
     context = client_port_context(files, clock=clock)
     context.set_alpn_protocols(["http/1.1", "h2"])
     return context
@@ -101,24 +103,24 @@ def client_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -
 
 
 def pem_bytes(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> PemBytes:
-    """The files' contents for gRPC's credentials, checked as for a context. Raises CertificateError."""
+    """Validate the files, and return their contents for gRPC's credentials. Raises CertificateError."""
     client_context(files, clock=clock)
     return PemBytes(read_file(Path(files.ca)), read_file(Path(files.cert)), read_file(Path(files.key)))
 
 
 def own_principal(files: TlsFiles) -> Principal:
     """The identity in the certificate of `files`. Raises CertificateError unless it is exactly one node or client."""
-    found = principals(alternative_names(load_certificates(Path(files.cert))[0])[1])
-    if len(found) != 1:
-        raise CertificateError(f"{files.cert}: it names {len(found)} KeelFS nodes or clients instead of one")
-    return found[0]
+    identities = principals(alternative_names(load_certificates(Path(files.cert))[0])[1])
+    if len(identities) != 1:
+        raise CertificateError(f"{files.cert}: it names {len(identities)} KeelFS nodes or clients instead of one")
+    return identities[0]
 
 
 def peer_principal(certificate: dict[str, Any] | None) -> Principal | None:
     """The identity in a verified certificate (`getpeercert()`); None unless it is exactly one node or client."""
     names = (certificate or {}).get("subjectAltName", ())
-    found = principals(value for kind, value in names if kind == "URI")
-    return found[0] if len(found) == 1 else None
+    identities = principals(value for kind, value in names if kind == "URI")
+    return identities[0] if len(identities) == 1 else None
 
 
 class CertificateStatus(NamedTuple):
@@ -147,9 +149,9 @@ class Contexts:
         """Load the files. Raises CertificateError."""
         self._files = files
         self._clock = clock
-        self._seen = self._signature()
+        self._last_signature = self._signature()
         self._loaded = self._load()
-        self._trouble = ""
+        self._last_error = ""
         self._tried_s = clock()
 
     @property
@@ -180,21 +182,22 @@ class Contexts:
         return self._current().standing
 
     def _current(self) -> _Loaded:
-        now = self._signature()
-        if now == self._seen and not (self._trouble and self._clock() - self._tried_s >= _AGAIN_S):
+        signature = self._signature()
+        changed = signature != self._last_signature
+        if not changed and not (self._last_error and self._clock() - self._tried_s >= _RETRY_S):
             return self._loaded
-        changed, self._seen, self._tried_s = now != self._seen, now, self._clock()
+        self._last_signature, self._tried_s = signature, self._clock()
         try:
             loaded = self._load()
             if loaded.speaks_for != self._loaded.speaks_for:
                 names = " and ".join(map(str, loaded.speaks_for)) or "nobody"
                 raise CertificateError(f"{self._files.cert}: it is the certificate of {names}, no longer of this node")
         except CertificateError as error:
-            if changed or str(error) != self._trouble:
+            if changed or str(error) != self._last_error:
                 log.warning("the new certificates cannot be used; keeping the old ones: %s", error)
-            self._trouble = str(error)
+            self._last_error = str(error)
         else:
-            self._loaded, self._trouble = loaded, ""
+            self._loaded, self._last_error = loaded, ""
             log.info("the certificates were reloaded for new connections: %s", self._files.cert)
         return self._loaded
 
@@ -203,7 +206,7 @@ class Contexts:
         own = load_certificates(Path(files.cert))[0]
         server = server_context(files, clock=clock)
         trusted = verified.trusted_by(server)
-        names = tuple(common_name(one.subject) for one in load_certificates(Path(files.ca)))
+        names = tuple(common_name(ca.subject) for ca in load_certificates(Path(files.ca)))
         return _Loaded(
             server,
             client_port_context(files, clock=clock),
@@ -220,7 +223,7 @@ class Contexts:
 
 @functools.lru_cache(maxsize=16)
 def contexts_of(files: TlsFiles) -> Contexts:
-    """The one object of this process for these files. Raises CertificateError."""
+    """Return the process-wide Contexts for these files. Raises CertificateError."""
     return Contexts(files)
 
 
@@ -257,12 +260,12 @@ def _check_files(files: TlsFiles, clock: Callable[[], float]) -> None:
     """Check the files for errors that would otherwise appear only in a handshake."""
     ca, own = load_certificates(Path(files.ca)), load_certificates(Path(files.cert))
     now = datetime.datetime.fromtimestamp(clock(), datetime.UTC)
-    valid = [one for one in ca if one.not_valid_before_utc <= now <= one.not_valid_after_utc]
+    valid = [issuer for issuer in ca if issuer.not_valid_before_utc <= now <= issuer.not_valid_after_utc]
     if not valid:
         _check_validity(files.ca, ca[0], now)
     _check_validity(files.cert, own[0], now)
     for issuer in ca:
-        if issuer not in valid and issued_by(own[0], (issuer,)):  # of several, while the CA is being replaced
+        if issuer not in valid and issued_by(own[0], (issuer,)):  # the file has several CAs during a rotation
             _check_validity(files.ca, issuer, now)
     if not issued_by(own[0], (*valid, *own[1:])):
         raise CertificateError(f"{files.cert}: not signed by {files.ca}; they belong to different clusters")

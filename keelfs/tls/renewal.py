@@ -1,7 +1,7 @@
-"""Lets a running server renew the certificates that it can: its own and `admin.crt`, if the CA's key is in their directory.
+"""Renews a running server's certificate and `admin.crt` automatically, if the CA's key is in their directory.
 
-That is so for `keelfs up` and for servers on loopback. Nodes on other machines have no such key, and only warn. The
-certificates of other clients are left alone: their users have copies, which a renewal here would not reach.
+This applies to `keelfs up` and to servers on loopback. Nodes on other machines lack the key, and only warn. Other client
+certificates are not renewed, because their users have copies that a renewal here would not reach.
 """
 
 from __future__ import annotations
@@ -20,24 +20,29 @@ if TYPE_CHECKING:
 
 _log = get_logger(__name__)
 
-_LOOK_S: Final = 3600.0
+_CHECK_INTERVAL_S: Final = 3600.0
 
 
 @contextlib.contextmanager
-def renewing(certificate: Path, *, every_s: float = _LOOK_S, clock: Callable[[], float] = time.time) -> Iterator[None]:
-    """Renew what is due now, because the server may have been off for long, and then regularly while the context lasts."""
-    ending = threading.Event()
+def renewing(
+    certificate: Path, *, every_s: float = _CHECK_INTERVAL_S, clock: Callable[[], float] = time.time
+) -> Iterator[None]:
+    """Renew certificates periodically while the context is active.
 
-    def keep() -> None:
-        while not ending.wait(every_s):
+    The first check runs immediately, because the server may have been down for a long time.
+    """
+    stop = threading.Event()
+
+    def renew_periodically() -> None:
+        while not stop.wait(every_s):
             _renew(certificate, clock)
 
     _renew(certificate, clock)
-    threading.Thread(target=keep, name="certificates", daemon=True).start()
+    threading.Thread(target=renew_periodically, name="certificates", daemon=True).start()
     try:
         yield
     finally:
-        ending.set()
+        stop.set()
 
 
 def _renew(certificate: Path, clock: Callable[[], float]) -> None:

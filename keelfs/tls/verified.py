@@ -1,4 +1,4 @@
-"""What a verified certificate depends on. TLS checks it once; this lets a node check it again while the connection lasts."""
+"""Records a verified certificate's expiry and CAs, so that a node can recheck it later. TLS checks only at the handshake."""
 
 from __future__ import annotations
 
@@ -23,18 +23,20 @@ class Verified:
     roots: frozenset[bytes] = field(repr=False)  # the CAs that may have vouched for it
 
     def holds(self, trusted: frozenset[bytes], now_s: float) -> bool:
-        """Whether it would certainly be accepted again."""
+        """Return whether the certificate is unexpired, and every CA that may have signed it is still trusted."""
         return now_s < self.expires_s and self.roots <= trusted
 
 
 @functools.lru_cache(maxsize=4096)
 def of_certificate(certificate: bytes, trusted: frozenset[bytes]) -> Verified:
-    """Describe a certificate that was verified against `trusted`. Python does not reveal the chain, so a certificate of an
-    intermediate CA depends on all of them."""
+    """Describe a certificate that was verified against `trusted`.
+
+    Python does not expose the chain, so a certificate from an intermediate CA is assumed to depend on all trusted CAs.
+    """
     try:
         leaf = x509.load_der_x509_certificate(certificate)
-        known = {raw: x509.load_der_x509_certificate(raw) for raw in trusted}
-        roots = {raw: ca for raw, ca in known.items() if ca.subject == ca.issuer and issued_by(leaf, (ca,))} or known
+        cas = {raw: x509.load_der_x509_certificate(raw) for raw in trusted}
+        roots = {raw: ca for raw, ca in cas.items() if ca.subject == ca.issuer and issued_by(leaf, (ca,))} or cas
         end = min(leaf.not_valid_after_utc, max(ca.not_valid_after_utc for ca in roots.values()))
         return Verified(common_name(leaf.issuer), int(end.timestamp()), frozenset(roots))
     except (ValueError, x509.InvalidVersion):  # OpenSSL accepts some malformed certificates
@@ -42,8 +44,10 @@ def of_certificate(certificate: bytes, trusted: frozenset[bytes]) -> Verified:
 
 
 def of_connection(connection: ssl.SSLObject) -> Verified | None:
-    """Describe the other side's certificate after the handshake; None if it showed none. The CAs are those of the handshake:
-    the files may have changed since it began."""
+    """Describe the peer's certificate after the handshake, or return None if it presented none.
+
+    The CAs are taken from the connection's context, because the files may have changed since the handshake began.
+    """
     certificate = connection.getpeercert(binary_form=True)
     return of_certificate(certificate, trusted_by(connection.context)) if certificate else None
 

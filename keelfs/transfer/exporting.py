@@ -1,9 +1,10 @@
 """Writes the files of a tree as plain objects.
 
-An object appears only when it is complete, with the file's time in its metadata. So a later run skips the objects that have the
-size and the time of their files. An object that a volume may refer to is never replaced or deleted.
+An object appears only when it is complete, with the file's mtime in its metadata. So a later run skips objects whose size and
+mtime match their files. An object that a volume may refer to is never replaced or deleted.
 
-With `--part`, each process lists all directories. Each name of a file has its own object, and so its own part.
+With `--part`, every process lists all directories. Each hard link becomes a separate object, and is assigned to a part
+separately.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferRe
 from keelfs.transfer.tree import TransferTree, mtime_of
 
 _LARGE_AT_ONCE: Final = 2
-_PARTS_AT_ONCE: Final = 8  # of each; they are in memory
+_PARTS_AT_ONCE: Final = 8  # per large file; these parts are held in memory
 _KINDS: Final = {
     stat.S_IFCHR: "a device",
     stat.S_IFBLK: "a device",
@@ -46,7 +47,7 @@ _KINDS: Final = {
 
 
 class _Contents:
-    """Reads an open file, and fails if it changes meanwhile. `attr`: after it was opened."""
+    """Reads an open file, and fails if it changes meanwhile. `attr` must have been fetched after the open."""
 
     def __init__(self, tree: TransferTree, file: FileHandle, attr: Attr, report: TransferReport) -> None:
         self._tree = tree
@@ -57,24 +58,24 @@ class _Contents:
     async def read(self, offset: int, length: int) -> list[Buffer]:
         """Read a range as views of the client's buffers: joining them would copy every byte."""
         end, pieces = min(offset + length, self._fields.size), list[Buffer]()
-        for at in range(offset, end, PIECE_BYTES):
-            pieces += await self._file.read_once(at, min(PIECE_BYTES, end - at))
-        now = (await self._tree.attributes(self._file)).fields
-        if sum(map(len, pieces)) != end - offset or now.data_version != self._fields.data_version:
+        for position in range(offset, end, PIECE_BYTES):
+            pieces += await self._file.read_once(position, min(PIECE_BYTES, end - position))
+        current = (await self._tree.attributes(self._file)).fields
+        if sum(map(len, pieces)) != end - offset or current.data_version != self._fields.data_version:
             raise Skipped("the file changed during the export")
         self._report.advance(end - offset)
         return pieces
 
 
 class Export:
-    """One run. `own`: the prefixes of the volume's own objects in the bucket."""
+    """One run of `keelfs export`. `own_prefixes` are the prefixes of the volume's own objects in the bucket."""
 
     def __init__(
         self,
         bucket: ForeignBucket,
         tree: TransferTree,
         sources: Sources,
-        own: tuple[str, ...],
+        own_prefixes: tuple[str, ...],
         threads: Workers,
         options: TransferOptions,
         report: TransferReport,
@@ -82,11 +83,11 @@ class Export:
         self._bucket = bucket
         self._tree = tree
         self._sources = sources
-        self._own = own
+        self._own_prefixes = own_prefixes
         self._threads = threads
         self._options = options
         self._report = report
-        self._large = asyncio.Semaphore(_LARGE_AT_ONCE)
+        self._large_file_slots = asyncio.Semaphore(_LARGE_AT_ONCE)
         self._was_empty = False
         self._top = b""
 
@@ -107,14 +108,14 @@ class Export:
 
     async def _changes(self, changes: Sequence[DiffEntry]) -> None:
         """Export a list of changes. Deletions come first, because some stores refuse the key `a/b` while they have `a`."""
-        files = [(tuple(os.fsencode(one.path).split(b"/")), one.change) for one in changes if not one.is_dir]
-        is_there = {names: change != "removed" for names, change in files if self._owns(names)}  # the last change counts
+        files = [(tuple(os.fsencode(entry.path).split(b"/")), entry.change) for entry in changes if not entry.is_dir]
+        still_exists = {names: change != "removed" for names, change in files if self._owns(names)}  # the last change counts
         async with tasks(asyncio.Semaphore(self._options.jobs)) as start:
-            for names, exists in is_there.items():
+            for names, exists in still_exists.items():
                 if self._options.delete and not exists:
                     await start(partial(self._delete, names))
         async with tasks(asyncio.Semaphore(self._options.jobs)) as start:
-            for names in filter(is_there.get, is_there):
+            for names in filter(still_exists.get, still_exists):
                 with self._report.attempt(path_text(names)):
                     parent = await self._tree.top_directory(b"/".join((self._top, *names[:-1])), make=False)
                     if not parent or (attr := await self._tree.find(parent, names[-1])) is None:
@@ -124,7 +125,7 @@ class Export:
     async def _delete(self, names: tuple[bytes, ...]) -> None:
         with self._report.attempt(path := path_text(names)):
             key = key_of(self._bucket.place.prefix, names)
-            if key.startswith(self._own) or self._may_be_read(key):
+            if key.startswith(self._own_prefixes) or self._may_be_read(key):
                 raise Skipped(f"{self._bucket.name(key)} is not deleted, because files may be read from it")
             if not self._options.dry_run:
                 await self._threads.run(uploads.delete, self._bucket, key)
@@ -162,24 +163,24 @@ class Export:
 
     async def _attempt(self, attr: Attr, key: str, path: str) -> None:
         with self._report.attempt(path, attr.fields.size):
-            if await self._is_there(attr, key):
+            if await self._is_up_to_date(attr, key):
                 self._report.add(TransferResult(Outcome.UNCHANGED, path, attr.fields.size))
                 return
             size = attr.fields.size if self._options.dry_run else await self._upload(attr.ino, key)
             self._report.add(TransferResult(Outcome.COPIED, path, size))
 
-    async def _is_there(self, attr: Attr, key: str) -> bool:
+    async def _is_up_to_date(self, attr: Attr, key: str) -> bool:
         """Whether the object is up to date. Raises Skipped if it must not be written."""
         name = self._bucket.name(key)
-        if key.startswith(self._own):
+        if key.startswith(self._own_prefixes):
             raise Skipped(f"{name} is among the volume's own objects; choose another prefix")
         if self._was_empty:
             return False
         try:
-            found = await self._threads.run(self._bucket.head, key)
+            existing = await self._threads.run(self._bucket.head, key)
         except ObjectMissing:
             return False
-        if (found.size, found.mtime_ns) == (attr.fields.size, mtime_of(attr)):
+        if (existing.size, existing.mtime_ns) == (attr.fields.size, mtime_of(attr)):
             return True
         if self._may_be_read(key):
             raise Skipped(f"{name} is not replaced, because files may be read from it; choose a prefix outside the sources")
@@ -191,11 +192,12 @@ class Export:
         """Upload a file, and return its size."""
         with await self._tree.open(ino) as file:
             attr = await self._tree.attributes(file)
-            contents, size = _Contents(self._tree, file, attr, self._report), attr.fields.size
+            contents = _Contents(self._tree, file, attr, self._report)
+            size = attr.fields.size
             if size <= uploads.PART_BYTES:
                 await self._threads.run(uploads.put, self._bucket, key, await contents.read(0, size), mtime_of(attr))
             else:
-                async with self._large:
+                async with self._large_file_slots:
                     await self._upload_in_parts(key, contents, size, mtime_of(attr))
         return size
 
@@ -204,7 +206,7 @@ class Export:
         receipts: dict[int, str] = {}
 
         async def add(number: int, data: list[Buffer]) -> None:
-            receipts[number] = await completed(self._threads.run(upload.add, number, data))  # before any abort
+            receipts[number] = await completed(self._threads.run(upload.add, number, data))  # must finish before an abort
 
         beginning = self._threads.run(uploads.begin, self._bucket, key, mtime_ns)
         try:
@@ -214,6 +216,6 @@ class Export:
                     await start(partial(add, number, await contents.read(offset, part_bytes)))
             await completed(self._threads.run(upload.finish, [receipts[number] for number in sorted(receipts)]))
         except BaseException:
-            with contextlib.suppress(ObjectStoreError):  # the next export of the key aborts it
+            with contextlib.suppress(ObjectStoreError):  # if this fails, the next export of the key aborts the upload
                 await completed(self._threads.run((await beginning).abort))
             raise

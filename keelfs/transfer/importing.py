@@ -1,10 +1,11 @@
 """Turns the objects below a prefix into files.
 
-A file gets its name only when it is complete. So a later run needs no journal: it skips the files that have the size and the
-time of their objects. One page of the listing, `jobs` parts of objects, and the files of two packs are in memory at a time.
+A file gets its name only when it is complete. So a later run needs no journal: it skips files whose size and mtime match their
+objects. Memory holds at most one page of the listing, `jobs` parts of objects, and the files of two packs.
 
-With `--part`, each process reads the whole listing, because a key can clash with that of another process. The first one that
-needs a directory makes it, and it gets nothing from the objects. So the tree does not depend on their order.
+With `--part`, every process reads the whole listing, because its keys can clash with another process's keys. The first process
+that needs a directory creates it. Directories take no attributes from objects, so the tree does not depend on which process is
+first.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _REPLACED: Final = "the object was replaced during the import; repeat the comman
 
 
 class Import:
-    """One run. `own`: the prefixes of the volume's own objects in the bucket."""
+    """One run of `keelfs import`. `own_prefixes` are the prefixes of the volume's own objects in the bucket."""
 
     def __init__(
         self,
@@ -42,7 +43,7 @@ class Import:
         tree: TransferTree,
         in_place: InPlace,
         packs: Packs,
-        own: tuple[str, ...],
+        own_prefixes: tuple[str, ...],
         threads: Workers,
         options: TransferOptions,
         report: TransferReport,
@@ -52,149 +53,154 @@ class Import:
         self._tree = tree
         self._in_place = in_place
         self._packs = packs
-        self._own = own
+        self._own_prefixes = own_prefixes
         self._threads = threads
         self._options = options
         self._report = report
-        self._files = asyncio.Semaphore(options.jobs)  # without those that wait for a pack
+        self._files = asyncio.Semaphore(options.jobs)  # files that wait for a pack do not count
         self._parts = asyncio.Semaphore(options.jobs)
-        self._above: list[tuple[bytes, int]] = []  # the names and inodes of the directories above the last key
+        self._ancestors: list[tuple[bytes, int]] = []  # the names and inodes of the directories above the last key
 
     async def run(self, top: bytes) -> None:
         """Import into the directory with this path. Raises ObjectStoreError if the listing fails, FsError for the path."""
-        ino, clashes, has_found = 0, Clashes(), False
+        ino = 0
+        clashes = Clashes()
+        has_objects = False
         async with tasks(asyncio.Semaphore(2 * FILES_MAX)) as start:
-            async for found in self._listing():
-                if not has_found:
-                    ino, has_found = await self._tree.top_directory(top, make=not self._options.dry_run), True
-                for one, clash in clashes.add(found):
-                    await self._begin(one, ino, start, clashes=clash)
+            async for foreign in self._listing():
+                if not has_objects:
+                    ino = await self._tree.top_directory(top, make=not self._options.dry_run)
+                    has_objects = True
+                for ready, clash in clashes.add(foreign):
+                    await self._begin(ready, ino, start, clashes=clash)
                 if self._report.stopped:
                     return
-            for one, clash in clashes.add(None):
-                await self._begin(one, ino, start, clashes=clash)
-        if not has_found:
+            for ready, clash in clashes.add(None):
+                await self._begin(ready, ino, start, clashes=clash)
+        if not has_objects:
             raise Skipped(f"found no objects at {self._bucket.name(self._prefix)}; check the bucket and the prefix")
 
     async def _listing(self) -> AsyncIterator[Foreign]:
-        """The objects below the prefix. If there are none, the URL may name one object."""
+        """Yield the objects below the prefix. If there are none, try the prefix as the key of a single object."""
         pages, is_empty = self._bucket.pages(), True
         while (page := await self._threads.run(next, pages, None)) is not None:
-            for found in page:
+            for foreign in page:
                 is_empty = False
-                yield found
+                yield foreign
         if is_empty and self._prefix:
             key = self._prefix.removesuffix("/")
             try:
-                found = await self._threads.run(self._bucket.head, key)
+                foreign = await self._threads.run(self._bucket.head, key)
             except ObjectMissing:
                 return
             self._prefix = key[: key.rfind("/") + 1]
-            yield found
+            yield foreign
 
-    async def _begin(self, found: Foreign, top: int, start: Start, *, clashes: bool) -> None:
-        """Make the directories above an object, and start to import it."""
-        name, key = self._bucket.name(found.key), found.key.removeprefix(self._prefix)
+    async def _begin(self, foreign: Foreign, top: int, start: Start, *, clashes: bool) -> None:
+        """Create an object's parent directories, and start importing it."""
+        name, key = self._bucket.name(foreign.key), foreign.key.removeprefix(self._prefix)
         if not self._options.part.owns(key.encode(errors="surrogatepass")):
             return
-        if found.key.startswith(self._own):
-            self._report.add(TransferResult(Outcome.LEFT_OUT, name, found.size, "the volume's own object"))
+        if foreign.key.startswith(self._own_prefixes):
+            self._report.add(TransferResult(Outcome.LEFT_OUT, name, foreign.size, "the volume's own object"))
             return
-        with self._report.attempt(name, found.size):
-            if not found.size and found.key.endswith("/"):  # consoles create such objects as folders
+        with self._report.attempt(name, foreign.size):
+            if not foreign.size and foreign.key.endswith("/"):  # consoles create such objects as folders
                 await self._directory(top, names_of(key[:-1]) if key else [])
                 return
-            *above, last = names_of(key)
+            *parents, basename = names_of(key)
             if clashes:
                 raise Skipped("the key is also the prefix of other keys, and their directory gets the name")
-            await start(partial(self._attempt, found, await self._directory(top, above), last))
+            await start(partial(self._attempt, foreign, await self._directory(top, parents), basename))
 
     async def _directory(self, ino: int, names: Sequence[bytes]) -> int:
-        """The inode of the directory at these names, which is created if it is missing. A dry run returns 0 in that case."""
+        """Return the inode of the directory at `names`, creating it if necessary. A dry run returns 0 if it is missing."""
         for depth, name in enumerate(names):
-            if depth == len(self._above) or self._above[depth][0] != name:
-                del self._above[depth:]
-                self._above.append((name, await self._tree.directory(ino, name, make=not self._options.dry_run)))
-            ino = self._above[depth][1]
+            if depth == len(self._ancestors) or self._ancestors[depth][0] != name:
+                del self._ancestors[depth:]
+                self._ancestors.append((name, await self._tree.directory(ino, name, make=not self._options.dry_run)))
+            ino = self._ancestors[depth][1]
         return ino
 
-    async def _attempt(self, found: Foreign, parent: int, name: bytes) -> None:
-        async with contextlib.nullcontext() if self._packs.takes(found.size) else self._files:
+    async def _attempt(self, foreign: Foreign, parent: int, name: bytes) -> None:
+        async with contextlib.nullcontext() if self._packs.takes(foreign.size) else self._files:
             if not self._report.stopped:
-                with self._report.attempt(self._bucket.name(found.key), found.size):
-                    outcome, why = await self._import(found, parent, name)
-                    self._report.add(TransferResult(outcome, self._bucket.name(found.key), found.size, why))
+                with self._report.attempt(self._bucket.name(foreign.key), foreign.size):
+                    outcome, reason = await self._import(foreign, parent, name)
+                    self._report.add(TransferResult(outcome, self._bucket.name(foreign.key), foreign.size, reason))
 
-    async def _import(self, found: Foreign, parent: int, name: bytes) -> tuple[Outcome, str]:
+    async def _import(self, foreign: Foreign, parent: int, name: bytes) -> tuple[Outcome, str]:
         existing = await self._tree.find(parent, name) if parent else None
         if existing is not None:
             if stat.S_ISDIR(existing.fields.mode):
                 raise Skipped("a directory has its name")
-            if await self._is_same(existing, found):
+            if await self._is_same(existing, foreign):
                 return Outcome.UNCHANGED, ""
             if not self._options.overwrite:
                 raise Skipped("a file with another size or time has its name; --overwrite replaces it")
-        choice = "--copy was given" if self._options.copy else await self._in_place.decide(found)
+        choice = "--copy was given" if self._options.copy else await self._in_place.decide(foreign)
         if not self._options.dry_run:
             with await self._tree.unnamed(parent, 0o666) as file:
                 if isinstance(choice, Pinned):
                     await self._in_place.fill(file.ino, choice, self._parts, self._report.advance)
                     mtime_ns = choice.mtime_ns
-                elif self._packs.takes(found.size):
+                elif self._packs.takes(foreign.size):
                     async with self._parts:
-                        data, seen = await self._fetch(found, 0)
+                        data, fetched = await self._fetch(foreign, 0)
                     await self._packs.fill(file, data, parent)
-                    mtime_ns = seen.mtime_ns
+                    mtime_ns = fetched.mtime_ns
                 else:
-                    mtime_ns = await self._copy(found, file)
+                    mtime_ns = await self._copy(foreign, file)
                 await completed(self._tree.publish(file, mtime_ns, parent, name, replace=existing is not None))
         return (Outcome.IN_PLACE, "") if isinstance(choice, Pinned) else (Outcome.COPIED, choice)
 
-    async def _is_same(self, existing: Attr, found: Foreign) -> bool:
-        if not stat.S_ISREG(existing.fields.mode) or existing.fields.size != found.size:
+    async def _is_same(self, existing: Attr, foreign: Foreign) -> bool:
+        if not stat.S_ISREG(existing.fields.mode) or existing.fields.size != foreign.size:
             return False
-        return mtime_of(existing) == found.mtime_ns or mtime_of(existing) == await self._stated_time(found)
+        return mtime_of(existing) == foreign.mtime_ns or mtime_of(existing) == await self._fetch_mtime(foreign)
 
-    async def _stated_time(self, found: Foreign) -> int:
-        return (await self._threads.run(self._bucket.head, found.key)).mtime_ns
+    async def _fetch_mtime(self, foreign: Foreign) -> int:
+        return (await self._threads.run(self._bucket.head, foreign.key)).mtime_ns
 
-    async def _fetch(self, found: Foreign, offset: int) -> tuple[Buffer, Foreign]:
-        """One part of an object, and the object that it is from."""
-        length = min(PART_BYTES, found.size - offset)
-        data, seen = await self._threads.run(self._bucket.read, found.key, found.etag, "", offset, length)
-        if seen.size != found.size:
+    async def _fetch(self, foreign: Foreign, offset: int) -> tuple[Buffer, Foreign]:
+        """Read one part of an object, and return it with the object's current attributes."""
+        length = min(PART_BYTES, foreign.size - offset)
+        data, fetched = await self._threads.run(self._bucket.read, foreign.key, foreign.etag, "", offset, length)
+        if fetched.size != foreign.size:
             raise Skipped(_REPLACED)
         self._report.advance(length)
-        return data, seen
+        return data, fetched
 
-    async def _copy(self, found: Foreign, file: FileHandle) -> int:
-        """Copy an object, and return its time. Parts are fetched in parallel but written in order, for whole slices."""
+    async def _copy(self, foreign: Foreign, file: FileHandle) -> int:
+        """Copy an object, and return its mtime. Parts are fetched in parallel but written in order, so that they form whole
+        slices.
+        """
         first: Foreign | None = None
 
-        async def part(offset: int, before: asyncio.Task[None] | None) -> None:
+        async def part(offset: int, previous: asyncio.Task[None] | None) -> None:
             nonlocal first
-            data, seen = await self._fetch(found, offset)
+            data, fetched = await self._fetch(foreign, offset)
             if first is None:
-                first = seen
-            elif not found.etag:  # else the read has checked it
-                _require_same(first, seen)
-            if before is not None:
-                await asyncio.wait([before])
-                if before.cancelled() or before.exception() is not None:
+                first = fetched
+            elif not foreign.etag:  # with an ETag, the read has already checked this
+                _require_same(first, fetched)
+            if previous is not None:
+                await asyncio.wait([previous])
+                if previous.cancelled() or previous.exception() is not None:
                     return
             await completed(file.write(offset, data))
 
         async with tasks(self._parts) as start:
             last = None
-            for offset in range(0, found.size, PART_BYTES):
+            for offset in range(0, foreign.size, PART_BYTES):
                 last = await start(partial(part, offset, last))
-        return await self._stated_time(found) if first is None else first.mtime_ns
+        return await self._fetch_mtime(foreign) if first is None else first.mtime_ns
 
 
-def _require_same(one: Foreign, other: Foreign) -> None:
-    """Raise Skipped unless two parts are from the same upload, as far as the store tells."""
-    marks = one.etag, one.version, one.uploaded_s
-    if marks != (other.etag, other.version, other.uploaded_s):
+def _require_same(first: Foreign, other: Foreign) -> None:
+    """Raise Skipped unless the store's headers show that two parts come from the same upload."""
+    identity = first.etag, first.version, first.uploaded_s
+    if identity != (other.etag, other.version, other.uploaded_s):
         raise Skipped(_REPLACED)
-    if not any(marks):
+    if not any(identity):
         raise Skipped("the store gives no ETag and no Last-Modified, so two versions could be mixed; copy it with another tool")

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 #: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.
 BYTES_MIN: Final = 1 << 20
-_ANOTHER: Final = "the volume's source has another object"
+_DIFFERENT_OBJECT: Final = "the volume's source has another object"
 _COLD_CLASSES: Final = ARCHIVE_CLASSES | {"GLACIER_IR", "ARCHIVE"}
 _LONGEST_BLOCK: Final = BlockId("u" * 64, 1 << 48, 1024, CHUNK_BYTES)
 
@@ -46,7 +46,7 @@ class Pinned(NamedTuple):
 
 
 class InPlace:
-    """Imports the objects of one bucket in place. `volume`: the volume's name."""
+    """Imports the objects of one bucket in place, into the volume named `volume`."""
 
     def __init__(
         self,
@@ -64,33 +64,40 @@ class InPlace:
         self._service = service
         self._threads = threads
 
-    async def decide(self, found: Foreign) -> Pinned | str:
-        """The object, or why it must be copied. Raises ObjectStoreError after temporary errors."""
-        if why := self._why_not(found):
-            return why
-        return await self._threads.run(self._pin, found)
+    async def decide(self, foreign: Foreign) -> Pinned | str:
+        """Return a Pinned if the object can be used in place, or else the reason why it must be copied.
 
-    def _why_not(self, found: Foreign) -> str:
+        Raises ObjectStoreError after a transient error.
+        """
+        if reason := self._reason_to_copy(foreign):
+            return reason
+        return await self._threads.run(self._pin, foreign)
+
+    def _reason_to_copy(self, foreign: Foreign) -> str:
         objections = {
             "the volume is encrypted": self._settings.encryption is not None,
             "the volume uses presigned URLs": self._settings.data_access is DataAccess.PRESIGNED,
-            "smaller than 1 MiB": found.size < BYTES_MIN,
-            "in an archive class": found.storage_class in _COLD_CLASSES,
-            "no ETag identifies the contents": not found.etag,
-            "the key is ambiguous, or that of a volume's object": not is_followed(found.key),
-            NO_SOURCE: self._store.sources.covering(self._bucket.bucket, found.key, self._bucket.scheme) is None,
+            "smaller than 1 MiB": foreign.size < BYTES_MIN,
+            "in an archive class": foreign.storage_class in _COLD_CLASSES,
+            "no ETag identifies the contents": not foreign.etag,
+            "the key is ambiguous, or that of a volume's object": not is_followed(foreign.key),
+            NO_SOURCE: self._store.sources.covering(self._bucket.bucket, foreign.key, self._bucket.scheme) is None,
         }
-        return next((why for why, holds in objections.items() if holds), "")
+        return next((reason for reason, applies in objections.items() if applies), "")
 
-    def _pin(self, found: Foreign) -> Pinned | str:
-        """Read the last byte as a mount would: at the source's endpoint, with the credentials for the volume's store."""
-        pin, last = Reference(self._bucket.bucket, found.key, found.etag, "", 0, self._bucket.scheme), found.size - 1
+    def _pin(self, foreign: Foreign) -> Pinned | str:
+        """Check that mounts can read the object. Return a Pinned, or the reason why it must be copied.
+
+        This reads the last byte as a mount would: at the source's endpoint, with the credentials for the volume's store.
+        """
+        pin = Reference(self._bucket.bucket, foreign.key, foreign.etag, "", 0, self._bucket.scheme)
+        last = foreign.size - 1
         try:
-            _, seen = self._store.sources.read(pin, last, 1)
-            if seen.version:
+            _, fetched = self._store.sources.read(pin, last, 1)
+            if fetched.version:
                 try:
-                    self._store.sources.read(pin._replace(version=seen.version), last, 1)
-                    pin = pin._replace(version=seen.version)
+                    self._store.sources.read(pin._replace(version=fetched.version), last, 1)
+                    pin = pin._replace(version=fetched.version)
                 except ObjectDenied:
                     pass  # reading a version needs a permission of its own, and the ETag is enough
             reference.encode(pin._replace(offset=last), _LONGEST_BLOCK)
@@ -99,19 +106,20 @@ class InPlace:
         except ObjectStoreError as error:
             if error.transient:
                 raise
-            return _ANOTHER if isinstance(error, ObjectChanged) else "mounts cannot read it with these credentials"
-        if seen.expires:
+            return _DIFFERENT_OBJECT if isinstance(error, ObjectChanged) else "mounts cannot read it with these credentials"
+        if fetched.expires:
             return "a lifecycle rule will delete it"
-        return Pinned(pin, found.size, seen.mtime_ns) if seen.size == found.size else _ANOTHER
+        return Pinned(pin, foreign.size, fetched.mtime_ns) if fetched.size == foreign.size else _DIFFERENT_OBJECT
 
     async def fill(self, ino: int, pinned: Pinned, slots: asyncio.Semaphore, advance: Callable[[int], None]) -> None:
-        """Give an empty file the object's bytes: one slice for each chunk. Raises FsError, ObjectStoreError."""
+        """Make an empty file refer to the object, with one slice per chunk. Raises FsError, ObjectStoreError."""
 
         async def chunk(offset: int) -> None:
-            number, size = await self._service.new_slice_id(), min(CHUNK_BYTES, pinned.size - offset)
+            number = await self._service.new_slice_id()
+            size = min(CHUNK_BYTES, pinned.size - offset)
             await self._threads.run(self._put, pinned.reference._replace(offset=offset), number, size)
-            whole = SliceToCommit(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
-            await completed(self._service.commit(ino, [whole], 0, False))
+            new_slice = SliceToCommit(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
+            await completed(self._service.commit(ino, [new_slice], 0, False))
             self._service.settled(number)
             advance(size)
 
@@ -123,5 +131,5 @@ class InPlace:
         block_bytes = self._settings.block_bytes
         for block in block_ranges(size, 0, size, block_bytes):
             key = object_key(self._objects.prefix, number, block.number, block.size)
-            placed = first._replace(offset=first.offset + block.number * block_bytes)
-            self._store.put(key, [reference.encode(placed, self._objects.block(key))])
+            block_reference = first._replace(offset=first.offset + block.number * block_bytes)
+            self._store.put(key, [reference.encode(block_reference, self._objects.block(key))])

@@ -20,7 +20,7 @@ _KEY_BYTES_MAX: Final = 1024
 
 
 def names_of(key: str) -> list[bytes]:
-    """The names in the path for a key without its prefix. Raises Skipped."""
+    """Split a key, without its prefix, into path components. Raises Skipped if it is not a valid path."""
     names = key.encode(errors="surrogatepass").split(b"/")
     for name in names:
         if name in (b"", b".", b"..") or b"\0" in name:
@@ -46,8 +46,10 @@ def path_text(names: Sequence[bytes]) -> str:
 
 
 def own_prefixes(volume: str, settings: VolumeSettings, bucket: str) -> tuple[str, ...]:
-    """The prefixes in a bucket of this name that belong to the volume: `volume destroy` deletes everything there. Endpoints are
-    not compared, because many lead to one server."""
+    """Return the prefixes in `bucket` that belong to the volume. `volume destroy` deletes everything below them.
+
+    Only bucket names are compared, because different endpoints can resolve to the same server.
+    """
     urls = (settings.store_url, settings.mirror_store, settings.previous_store)
     stores = [BucketUrl.of(url) for url in urls if url and not is_local(url)]
     return tuple(
@@ -59,18 +61,23 @@ def own_prefixes(volume: str, settings: VolumeSettings, bucket: str) -> tuple[st
 
 
 class Clashes:
-    """Finds the keys of a sorted listing that are also the prefix of other keys. `a` comes before `a.txt`, and that before
-    `a/b`, so a key waits until the listing has passed its prefix. Each waiting key is the start of the next, so few wait."""
+    """Finds the keys in a sorted listing that would be both a file and a directory, such as `a` when `a/b` exists.
+
+    Keys like `a.txt` sort between those two, so `a` is held back until the listing reaches `a/`. Few keys wait at a time,
+    because each is a prefix of the next.
+    """
 
     def __init__(self) -> None:
         self._waiting: list[Foreign] = []
 
-    def add(self, found: Foreign | None) -> Iterator[tuple[Foreign, bool]]:
-        """The objects that are decided now, and whether each clashes. None ends the listing."""
+    def add(self, foreign: Foreign | None) -> Iterator[tuple[Foreign, bool]]:
+        """Add the next object, or None at the end of the listing. Yield (object, clashes) for each object that is
+        now decided.
+        """
         while self._waiting:
             key = self._waiting[-1].key
-            if found is not None and key < found.key < f"{key}/":
+            if foreign is not None and key < foreign.key < f"{key}/":
                 break
-            yield self._waiting.pop(), found is not None and found.key.startswith(f"{key}/")
-        if found is not None:
-            self._waiting.append(found)
+            yield self._waiting.pop(), foreign is not None and foreign.key.startswith(f"{key}/")
+        if foreign is not None:
+            self._waiting.append(foreign)

@@ -1,7 +1,7 @@
 """Stores small files together, so that a thousand need a few objects (docs/internals/objects.md, Packs).
 
-A mount's packs need leased directories, where a crash can leave empty files. Here the data of several files is written to one
-more unnamed file, and each file shares its range of that.
+A mount's packs need leased directories, where a crash can leave empty files. An import instead writes the data of several files
+to one extra unnamed file, and lets each file share its range.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _WAIT_S: Final = 0.5
 
 
 class _Pack:
-    """A pack whose task waits for more files, and then stores them. `directory`: one in which the user may create a file."""
+    """A pack whose task waits for more files, and then stores them. The user must be able to create files in `directory`."""
 
     def __init__(self, tree: TransferTree, directory: int) -> None:
         self.files: list[tuple[FileHandle, Buffer]] = []
@@ -34,10 +34,14 @@ class _Pack:
     async def _store(self, tree: TransferTree, directory: int) -> None:
         await wait_at_most(self.is_closed, _WAIT_S)
         self.is_closed.set()
-        with await tree.unnamed(directory, 0o600, os.O_EXCL) as whole:  # without the storage class of this one directory
-            await whole.write(0, joined([data for _, data in self.files]))
+        # With O_EXCL the pack does not get this directory's storage class, as its files may be in other directories.
+        with await tree.unnamed(directory, 0o600, os.O_EXCL) as pack_file:
+            await pack_file.write(0, joined([data for _, data in self.files]))
             offsets = accumulate([len(data) for _, data in self.files], initial=0)
-            sharing = [tree.share(whole, at, len(data), file) for (file, data), at in zip(self.files, offsets, strict=False)]
+            sharing = [
+                tree.share(pack_file, offset, len(data), file)
+                for (file, data), offset in zip(self.files, offsets, strict=False)
+            ]
             for error in filter(None, await asyncio.gather(*sharing, return_exceptions=True)):
                 raise error
 
@@ -55,7 +59,7 @@ class Packs:
         return self._inline_bytes < size <= min(FILE_BYTES_MAX, self._block_bytes // 4)
 
     async def fill(self, file: FileHandle, data: Buffer, directory: int) -> None:
-        """Give an empty file in this directory its data. Raises FsError, for all files of a pack."""
+        """Fill an empty file in `directory` with `data`, as part of a pack. If the pack fails, all its files raise FsError."""
         pack = self._open
         if pack is not None and (pack.size + len(data) > self._block_bytes or len(pack.files) == FILES_MAX):
             pack.is_closed.set()

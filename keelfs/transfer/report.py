@@ -1,4 +1,4 @@
-"""What an import or export is asked to do, and what it has done. The report's size does not grow with the number of files."""
+"""The options and results of an import or export. The report's size does not grow with the number of files."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 FAILURES_KEPT: Final = 100
 NO_SOURCE: Final = "not in a source of the volume"
-#: After these errors of the volume, the remaining files would be fetched in vain.
+#: Volume errors that stop the run, because the remaining files would fail too.
 _FATAL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 
 
@@ -34,9 +34,9 @@ class TransferOptions:
     overwrite: bool = False
     dry_run: bool = False
     copy: bool = False  # import nothing in place
-    part: Part = WHOLE  # of the paths below the prefix or the directory
-    changes: Sequence[DiffEntry] | None = None  # export only these, of the snapshot at `path`
-    delete: bool = False  # the objects of the removed files among them
+    part: Part = WHOLE  # this process's share of the paths below the prefix or directory
+    changes: Sequence[DiffEntry] | None = None  # export only these changes, from the snapshot at `path`
+    delete: bool = False  # delete the objects of files that `changes` lists as removed
 
 
 class Outcome(enum.StrEnum):
@@ -63,7 +63,10 @@ class Skipped(ClientError):
 
 @dataclass(slots=True)
 class TransferReport:
-    """A transfer's totals, for the event loop. `tell` gets each result, and `advance` the bytes that were transferred."""
+    """A transfer's totals. Use it only on the event loop.
+
+    `tell` is called with each result, and `advance` with each number of bytes transferred.
+    """
 
     tell: Callable[[TransferResult], None] = lambda result: None
     advance: Callable[[int], None] = lambda count: None

@@ -56,13 +56,13 @@ def _config(options: TransferOptions) -> Config:
     """The client's configuration for a transfer. Each byte is used once, so there is no cache."""
     url, path = volume_path(options.path if options.path.startswith(SCHEME) else os.fspath(located(options.path)))
     site = settings_for(options.path)
-    # Other parts fill the same directories. Asking for each name costs less than listing them again and again.
-    asks_always = options.part.count > 1 and not options.exports
+    # Other processes fill the same directories, so looking up each name is cheaper than listing them repeatedly.
+    is_parallel_import = options.part.count > 1 and not options.exports
     return Config(
         url=replace(url, subdir=path),
         cache=site.cache(0),
         store=site.store_limits(),
-        consistency="strong" if asks_always else "session",
+        consistency="strong" if is_parallel_import else "session",
         access=site.access(url.addresses),
         keys=site.key_source(),
         read_only=options.exports or options.dry_run,
@@ -79,17 +79,19 @@ async def _connect_and_run(
     top = await top_of_grant(config)
     client = await Client.start(replace(config, url=top), "imports and exports cross no junction")
     try:
-        tree, store, settings = TransferTree(PathResolver(client)), client.parts.store, client.meta.settings
+        tree = TransferTree(PathResolver(client))
+        store, settings = client.parts.store, client.meta.settings
         volume = client.config.url.volume
-        path, own = b"/" + config.url.subdir.removeprefix(top.subdir), own_prefixes(volume, settings, bucket.place.bucket)
+        path = b"/" + config.url.subdir.removeprefix(top.subdir)
+        prefixes = own_prefixes(volume, settings, bucket.place.bucket)
         if options.exports:
-            await Export(bucket, tree, store.sources, own, threads, options, report).run(path)
+            await Export(bucket, tree, store.sources, prefixes, threads, options, report).run(path)
             return
         if not client.meta.terms.read_write:
             raise ClientError("an import needs a read-write grant", exit_code=ExitCode.DENIED)
         in_place = InPlace(bucket.place, volume, settings, store, MetaSliceService(client.meta), threads)
         packs = Packs(tree, settings.block_bytes, settings.inline_bytes)
-        await Import(bucket, tree, in_place, packs, own, threads, options, report).run(path)
+        await Import(bucket, tree, in_place, packs, prefixes, threads, options, report).run(path)
     finally:
         with contextlib.suppress(FsError):  # only files without a name can have unstored data
             await client.close()

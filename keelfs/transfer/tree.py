@@ -1,7 +1,7 @@
 """The directories and files of one transfer, on a client of the Python API.
 
-Everything goes by inode, and only `linked` follows symbolic links. So nothing else reaches outside, whatever
-other clients do meanwhile. All methods raise FsError. Changes of the file system must not be cancelled: see `completed`.
+Files are addressed by inode, and only `linked` follows symbolic links. So no other method can escape from the tree, whatever
+other clients do meanwhile. All methods raise FsError. Calls that change the file system must not be cancelled: see `completed`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _path(*parts: bytes) -> Path:
     return Path(os.fsdecode(b"/".join(parts).lstrip(b"/")))
 
 
-def _no_link(name: bytes, attr: Attr) -> Attr:
+def _reject_symlink(name: bytes, attr: Attr) -> Attr:
     if stat.S_ISLNK(attr.fields.mode):
         raise FsError(errno.ENOTDIR, f"{os.fsdecode(name)} {IS_LINK}")
     return attr
@@ -56,19 +56,19 @@ class TransferTree:
         self._umask = umask()
 
     async def top(self, path: bytes) -> Attr:
-        """What the user has named."""
+        """Resolve the path that the user specified, without following symbolic links."""
         attr = await self._paths.find(b"/")
         for name in filter(None, path.split(b"/")):
             if not is_directory(attr):
                 raise FsError(errno.ENOTDIR)
             await self._paths.require(attr, os.X_OK)
-            if (found := await self.find(attr.ino, name)) is None:
+            if (child := await self.find(attr.ino, name)) is None:
                 raise FsError(errno.ENOENT)
-            attr = _no_link(name, found)
+            attr = _reject_symlink(name, child)
         return attr
 
     async def linked(self, top: bytes, names: Sequence[bytes]) -> Attr:
-        """The regular file behind the symbolic link with these names below `top`. Raises Skipped, too."""
+        """Resolve the symbolic link at `names` below `top` to a regular file. Raises Skipped if it cannot be exported."""
         link = _path(top, *names)
         try:
             place = await self._paths.place(link, follow=True)
@@ -80,7 +80,7 @@ class TransferTree:
         if not stat.S_ISREG(target.fields.mode):
             raise Skipped("a symbolic link to a directory or special file; only links to regular files are followed")
         if not (real := _path(*place.way, place.name)).is_relative_to(_path(top)):
-            owners = {(await self._paths.find(one, follow=False)).fields.uid for one in model_folders(link, real)}
+            owners = {(await self._paths.find(folder, follow=False)).fields.uid for folder in model_folders(link, real)}
             if len(owners) != 1:
                 raise Skipped("a symbolic link that leads out of the exported directory; if you trust it, export its target")
         return target
@@ -97,20 +97,20 @@ class TransferTree:
         return await result_of(self._files.names.lookup(parent, name, self._caller))
 
     async def directory(self, parent: int, name: bytes, *, make: bool) -> int:
-        """The directory with this name, or 0 if it is missing and not to be made. A `parent` 0 is missing, too."""
-        found = await self.find(parent, name) if parent else None
-        if found is None and make:
+        """Return the inode of a subdirectory, creating it if `make` is set. For the result and `parent`, 0 means missing."""
+        attr = await self.find(parent, name) if parent else None
+        if attr is None and make:
             try:
-                found = await completed(self._files.names.mkdir(parent, name, 0o777, self._umask, self._caller))
+                attr = await completed(self._files.names.mkdir(parent, name, 0o777, self._umask, self._caller))
             except FsError as error:
-                if error.errno != errno.EEXIST or (found := await self.find(parent, name)) is None:
+                if error.errno != errno.EEXIST or (attr := await self.find(parent, name)) is None:
                     raise
-        if found is None:
+        if attr is None:
             return 0
-        if not is_directory(_no_link(name, found)):
+        if not is_directory(_reject_symlink(name, attr)):
             raise FsError(errno.ENOTDIR, os.fsdecode(name))
-        await self._paths.require(found, os.X_OK)
-        return found.ino
+        await self._paths.require(attr, os.X_OK)
+        return attr.ino
 
     async def entries(self, directory: Attr) -> AsyncGenerator[tuple[bytes, Attr], None]:
         await self._paths.require(directory, os.R_OK | os.X_OK)
@@ -139,10 +139,13 @@ class TransferTree:
             raise FsError(errno.EIO, "written data was lost")
 
     async def publish(self, file: FileHandle, mtime_ns: int, parent: int, name: bytes, *, replace: bool) -> None:
-        """Store an unnamed file, and give it its time, the permissions of a file that it replaces, and then its name."""
+        """Flush an unnamed file, set its mtime, and link it as `name`. If it replaces a file, it first takes over that file's
+        permissions.
+        """
         await file.fsync()
         await file.setattr(NO_CHANGES._replace(valid=FATTR_MTIME, mtime_ns=mtime_ns), self._caller)
         if replace:
             directory = await result_of(self._files.attributes.getattr(parent, None))
             await Protector(self._paths).protect_file(file.ino, directory, name, await self.find(parent, name))
-        await (self._files.names.link_over if replace else self._files.names.link)(file.ino, parent, name, self._caller)
+        link = self._files.names.link_over if replace else self._files.names.link
+        await link(file.ino, parent, name, self._caller)

@@ -39,17 +39,20 @@ class _Multipart:
     def __init__(self, bucket: ForeignBucket, key: str, mtime_ns: int) -> None:
         self._connection = bucket.connection
         self._key = key
-        self._doing = f"write {bucket.name(key)}"
+        self._action = f"write {bucket.name(key)}"
         self._abort_earlier()
         begin = BucketRequest("POST", key, {"uploads": ""}, bucket.upload_headers(mtime_ns))
         self._id = self._ask(begin, "InitiateMultipartUploadResult").findtext("UploadId", "")
 
     def add(self, number: int, data: Sequence[Buffer]) -> str:
         request = BucketRequest("PUT", self._key, {"partNumber": str(number), "uploadId": self._id}, body=data)
-        return self._connection.ask(request, self._doing).headers.get("etag", "")
+        return self._connection.ask(request, self._action).headers.get("etag", "")
 
     def finish(self, receipts: Sequence[str]) -> None:
-        parts = (f"<Part><PartNumber>{at}</PartNumber><ETag>{escape(one)}</ETag></Part>" for at, one in enumerate(receipts, 1))
+        parts = (
+            f"<Part><PartNumber>{number}</PartNumber><ETag>{escape(etag)}</ETag></Part>"
+            for number, etag in enumerate(receipts, 1)
+        )
         body = f"<CompleteMultipartUpload>{''.join(parts)}</CompleteMultipartUpload>".encode()
         request = BucketRequest("POST", self._key, {"uploadId": self._id}, {"content-type": "application/xml"}, [body])
         self._ask(request, "CompleteMultipartUploadResult")
@@ -59,11 +62,11 @@ class _Multipart:
 
     def _abort(self, upload: str) -> None:
         with contextlib.suppress(ObjectMissing):
-            self._connection.ask(BucketRequest("DELETE", self._key, {"uploadId": upload}), self._doing, self._key)
+            self._connection.ask(BucketRequest("DELETE", self._key, {"uploadId": upload}), self._action, self._key)
 
     def _abort_earlier(self) -> None:
-        """Remove the parts that a killed export has left. MinIO lists the uploads of one key, but not those of a prefix."""
-        with contextlib.suppress(ObjectDenied, ObjectMissing):  # credentials that may only write are enough for an export
+        """Abort this key's uploads that a killed export left behind. MinIO can list uploads only by key, not by prefix."""
+        with contextlib.suppress(ObjectDenied, ObjectMissing):  # an export must work with write-only credentials
             request = BucketRequest("GET", query={"uploads": "", "prefix": self._key})
             for upload in self._ask(request, "ListMultipartUploadsResult", self._key).iterfind("Upload"):
                 if upload.findtext("Key") == self._key:
@@ -71,33 +74,33 @@ class _Multipart:
 
     def _ask(self, request: BucketRequest, root: str, missing: str | None = None) -> Element:
         return self._connection.retried(
-            lambda: document(self._connection.send(request, self._doing, missing), root, self._doing)
+            lambda: document(self._connection.send(request, self._action, missing), root, self._action)
         )
 
 
 class _Blocks:
-    """An upload in blocks to Azure, which drops the unused ones when the object is written next, or after a week."""
+    """A block upload to Azure. Azure discards uncommitted blocks at the next write of the object, or after a week."""
 
     def __init__(self, bucket: ForeignBucket, key: str, mtime_ns: int) -> None:
         self._connection = bucket.connection
         self._key = key
-        self._doing = f"write {bucket.name(key)}"
+        self._action = f"write {bucket.name(key)}"
         self._headers = bucket.upload_headers(mtime_ns)
         self._id = secrets.token_hex(8)  # two exports of one key must not mix their blocks
 
     def add(self, number: int, data: Sequence[Buffer]) -> str:
         receipt = base64.b64encode(f"{self._id}{number:05}".encode()).decode()
         scope = {name: value for name, value in self._headers.items() if name == "x-ms-encryption-scope"}
-        self._connection.ask(BucketRequest("PUT", self._key, {"comp": "block", "blockid": receipt}, scope, data), self._doing)
+        self._connection.ask(BucketRequest("PUT", self._key, {"comp": "block", "blockid": receipt}, scope, data), self._action)
         return receipt
 
     def finish(self, receipts: Sequence[str]) -> None:
-        blocks = "".join(f"<Latest>{one}</Latest>" for one in receipts)
+        blocks = "".join(f"<Latest>{block_id}</Latest>" for block_id in receipts)
         body = f'<?xml version="1.0" encoding="utf-8"?><BlockList>{blocks}</BlockList>'
         request = BucketRequest("PUT", self._key, {"comp": "blocklist"}, self._headers, [body.encode()])
-        if (status := self._connection.ask(request, self._doing).status) != _CREATED:
-            why = f"the answer ({status}) is not that of Azure; check the endpoint, and any proxy before it"
-            raise ObjectStoreError(f"cannot {self._doing}: {why}", transient=True)
+        if (status := self._connection.ask(request, self._action).status) != _CREATED:
+            reason = f"the answer ({status}) is not that of Azure; check the endpoint, and any proxy before it"
+            raise ObjectStoreError(f"cannot {self._action}: {reason}", transient=True)
 
     def abort(self) -> None:
         pass
@@ -107,10 +110,10 @@ _UPLOADS: Final[Mapping[str, Callable[[ForeignBucket, str, int], Upload]]] = {"s
 
 
 def put(bucket: ForeignBucket, key: str, data: Sequence[Buffer], mtime_ns: int) -> None:
-    doing = f"write {bucket.name(key)}"
-    answer = bucket.connection.ask(BucketRequest("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), doing)
-    with contextlib.suppress(ObjectDenied):  # credentials that may only write are enough for an export
-        require_stored(data, answer.headers.get("etag", ""), lambda: bucket.head(key).size, doing)
+    action = f"write {bucket.name(key)}"
+    response = bucket.connection.ask(BucketRequest("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), action)
+    with contextlib.suppress(ObjectDenied):  # an export must work with write-only credentials
+        require_stored(data, response.headers.get("etag", ""), lambda: bucket.head(key).size, action)
 
 
 def delete(bucket: ForeignBucket, key: str) -> None:

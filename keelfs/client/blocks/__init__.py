@@ -1,5 +1,5 @@
-"""The places that have blocks: memory (memory.py), the disk cache (disk_tier.py) and the store (store_tier.py). Also the
-requests to the store, presigned URLs, and the data path's settings.
+"""The tiers that hold blocks: memory (memory.py), the disk cache (disk_tier.py) and the store (store_tier.py). This package
+also contains the requests to the store, presigned URLs, and the data path's settings.
 
 The disk cache has three levels: disk_tier.py verifies blocks, block_cache.py chooses a disk and a thread, disk/ has the files.
 

@@ -1,7 +1,7 @@
-"""The block cache: a set of disks (disk/), as the event loop sees it. The loop never touches a disk. It calls `run`.
+"""The event loop's interface to the cache disks (disk/). The loop never accesses a disk directly, but calls `run`.
 
-Rendezvous hashing gives each object a disk. A disk that hangs or fails is taken out: its calls end with None, and its objects
-go to the other disks. It comes back when a probe succeeds.
+Rendezvous hashing assigns each object to a disk. A disk that hangs or fails is taken out of service: its calls return None, and
+its objects are assigned to the other disks. It returns to service when a probe succeeds.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ["UNVERIFIED", "BlockCache", "CacheDisk", "unless_it_hangs"]
 
 T = TypeVar("T")
 
-_THREADS: Final = 16  # of each disk
+_THREADS: Final = 16  # per disk
 #: The pause before a probe doubles each time, so that a disk that works only now and then costs few timeouts.
 _PAUSE_TICKS_MIN: Final = 2
 _PAUSE_TICKS_MAX: Final = 128
@@ -38,13 +38,13 @@ _log = get_logger(__name__)
 
 
 class BlockCache:
-    """The cache's disks, as the event loop uses them. `identity` and `owner`: see CacheDisk."""
+    """Runs work on the cache's disks for the event loop. See CacheDisk for `identity` and `owner`."""
 
     def __init__(self, settings: CacheSettings, identity: str, owner: str = "", clock: Clock | None = None) -> None:
         self._limit_bytes = settings.limit_bytes // len(settings.directories)
         self.disks = [
-            CacheDisk(one, identity, self._limit_bytes, settings.free_share, owner, is_private=settings.is_private)
-            for one in settings.directories
+            CacheDisk(directory, identity, self._limit_bytes, settings.free_share, owner, is_private=settings.is_private)
+            for directory in settings.directories
         ]
         self._drives = [_Drive(disk) for disk in self.disks]
         self._watchdog = Alarm(self._tick, clock)
@@ -52,7 +52,7 @@ class BlockCache:
 
     @property
     def used(self) -> int:
-        """Bytes in the directories, of all volumes and processes."""
+        """The bytes that all volumes and processes together use in the cache directories."""
         return sum(disk.usage.used for disk in self.disks)
 
     @property
@@ -66,7 +66,7 @@ class BlockCache:
 
     @property
     def is_in_service(self) -> bool:
-        """Whether any disk is."""
+        """Whether at least one disk is in service."""
         return self.disks_out < len(self.disks)
 
     @property
@@ -79,28 +79,31 @@ class BlockCache:
 
     @property
     def disks_full(self) -> int:
-        """The number of disks that keep nothing new, because others have filled them."""
+        """The number of disks that accept no new blocks, because other programs have filled them."""
         return sum(disk.space.is_full for disk in self.disks)
 
     async def start(self) -> None:
         """Create the directories. Raises ClientError if all of their paths are wrong, but not for disks that fail or hang."""
-        found = await asyncio.gather(*(drive.run(CacheDisk.prepare) for drive in self._drives), return_exceptions=True)
-        errors = {drive: error for drive, error in zip(self._drives, found, strict=True) if isinstance(error, OSError)}
-        if bugs := [error for error in found if error is not None and not isinstance(error, OSError)]:
+        outcomes = await asyncio.gather(*(drive.run(CacheDisk.prepare) for drive in self._drives), return_exceptions=True)
+        errors = {drive: error for drive, error in zip(self._drives, outcomes, strict=True) if isinstance(error, OSError)}
+        if bugs := [error for error in outcomes if error is not None and not isinstance(error, OSError)]:
             raise bugs[0]
-        if len(errors) == len(found) and not any(error.errno in (errno.EIO, *NO_SPACE) for error in errors.values()):
+        if len(errors) == len(outcomes) and not any(error.errno in (errno.EIO, *NO_SPACE) for error in errors.values()):
             drive, error = next(iter(errors.items()))
             raise ClientError(f"cannot use the cache directory {drive.disk.directory}: {error.strerror}") from error
         for drive, error in errors.items():
             drive.take_out(f"it fails: {error.strerror}")
         for disk in self.disks:
             if disk.usage.limit > self._limit_bytes:
-                said = "another process has given the cache directory a larger limit, which applies"
-                _log.info(said, directory=str(disk.directory), limit_bytes=disk.usage.limit)
+                message = "another process has given the cache directory a larger limit, which applies"
+                _log.info(message, directory=str(disk.directory), limit_bytes=disk.usage.limit)
 
     def run(self, key: str, work: Callable[[CacheDisk], T]) -> asyncio.Future[T | None]:
-        """Call `work` in a thread of the disk that holds `key`. The result is None if no disk is in service, or if that one
-        does not answer in time. Waiting for a turn is no timeout. Exceptions of `work` are passed on."""
+        """Call `work` in a thread of the disk that holds `key`. Exceptions of `work` propagate.
+
+        The result is None if no disk is in service, or if the chosen disk times out. Time spent waiting for a free thread does
+        not count toward the timeout.
+        """
         drives = self._drives
         if len(drives) == 1:
             return drives[0].run(work)
@@ -108,11 +111,11 @@ class BlockCache:
         return max(drives, key=lambda drive: -1 if drive.is_out else hashed * drive.factor & _MASK).run(work)
 
     def run_on(self, disk: CacheDisk, work: Callable[[CacheDisk], T]) -> asyncio.Future[T | None]:
-        """Like `run`, for one of `disks`."""
+        """Like `run`, but on the given disk, which must be one of `disks`."""
         return self._drives[self.disks.index(disk)].run(work)
 
     def close(self) -> None:
-        """Waits for no disk. Calls that are under way end with None."""
+        """Close the cache without waiting for its disks. Pending calls return None."""
         self._watchdog.close()
         for drive in self._drives:
             drive.close()
@@ -124,7 +127,7 @@ class BlockCache:
 
 
 class _Drive:
-    """The threads of one disk, and whether it is in service. `factor` ranks it for a key."""
+    """The threads of one disk, and whether it is in service. `factor` is its multiplier in rendezvous hashing."""
 
     def __init__(self, disk: CacheDisk) -> None:
         self.disk = disk
@@ -132,7 +135,7 @@ class _Drive:
         self.factor = int.from_bytes(hashlib.blake2b(os.fsencode(disk.directory), digest_size=8).digest()) | 1
         self._workers, self._keeper = Workers("disk", _THREADS), Workers("disk-keeper", 1)
         self._calls: set[asyncio.Future[Any]] = set()
-        self._chore: asyncio.Future[Any] | None = None  # what the keeper does
+        self._chore: asyncio.Future[Any] | None = None  # the keeper thread's current job: maintenance or a probe
         self._pause_ticks = _PAUSE_TICKS_MIN
         self._probe_tick = 0
         self._is_closed = False
@@ -149,8 +152,8 @@ class _Drive:
 
     def tick(self) -> None:
         health = self.disk.health
-        if (why := health.tick()) and not self.is_out:
-            self.take_out(why)
+        if (reason := health.tick()) and not self.is_out:
+            self.take_out(reason)
         if self._chore is not None and not self._chore.done():
             return
         if not self.is_out:
@@ -159,8 +162,8 @@ class _Drive:
             self._chore = self._keeper.run(self.disk.probe)
             self._chore.add_done_callback(self._probed)
 
-    def take_out(self, why: str) -> None:
-        _log.error(f"a cache disk is taken out until it works again, because {why}", directory=str(self.disk.directory))
+    def take_out(self, reason: str) -> None:
+        _log.error(f"a cache disk is taken out until it works again, because {reason}", directory=str(self.disk.directory))
         if self.disk.health.ticks - self._probe_tick > _RECOVERED_TICKS:
             self._pause_ticks = _PAUSE_TICKS_MIN
         self._end_calls()
@@ -197,7 +200,7 @@ class _Drive:
 
 
 async def unless_it_hangs(call: Callable[[], T]) -> T | None:
-    """The result of a call that touches a cache disk while a client starts. None if the disk does not answer in time."""
+    """Run `call`, which accesses a cache disk during a client's startup, in a thread. Return None if it times out."""
     thread = Workers("disk", 1)
     result = thread.run(call)
     thread.close()

@@ -17,13 +17,17 @@ _PERCENT: Final = re.compile(r"\s*(?:0|(\d{1,2}(?:\.\d+)?)\s*%)\s*", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class CacheSettings:
-    """A disk cache's settings. The directories have equal parts of `limit_bytes`; 0 is no cache. `free_share` of each disk's
-    bytes and inodes stays free. The first directory also holds a group member's seed, and passthrough copies."""
+    """The settings of a disk cache.
+
+    `limit_bytes` is divided equally among the directories, and 0 disables the cache. The fraction `free_share` of each disk's
+    bytes and inodes stays free. The first directory also holds a group member's seed, and passthrough copies.
+    """
 
     directories: tuple[Path, ...]
     limit_bytes: int
     free_share: float = 0.0
-    is_private: bool = False  # other users could take the directory's name (disk/private_directory.py)
+    # Set if other users could create the directory first, so that it must be checked (disk/private_directory.py).
+    is_private: bool = False
 
 
 def parse_directories(text: str) -> tuple[Path, ...]:
@@ -38,6 +42,6 @@ def parse_directories(text: str) -> tuple[Path, ...]:
 
 def parse_free_share(text: str) -> float:
     """Parse a percentage into a fraction. Raises ClientError."""
-    if (found := _PERCENT.fullmatch(text)) is None:
+    if (match := _PERCENT.fullmatch(text)) is None:
         raise ClientError(f"cache_free: {text!r} is not a percentage; write for example 10% or 0", exit_code=ExitCode.USAGE)
-    return float(found[1] or 0) / 100
+    return float(match[1] or 0) / 100

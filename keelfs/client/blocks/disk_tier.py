@@ -1,6 +1,6 @@
-"""The disk cache as a tier. It verifies what it reads, removes damaged files, and keeps what the further tiers deliver.
+"""The disk cache as a tier. It verifies what it reads, removes damaged files, and caches what the later tiers return.
 
-A fetch waits only for an earlier write of its own block. If the disks are slower than the store, some are not cached.
+A fetch waits only for an earlier write of its own block. If the disks are slower than the store, some blocks are not cached.
 """
 
 from __future__ import annotations
@@ -23,15 +23,18 @@ from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt
 from keelfs.objects.codec import VerifiedSegments
 
-#: A cache group answers a random read about as fast as a thread finds that the disk lacks the block. So that is remembered.
+#: How long a miss is remembered. Asking a disk's thread for an absent block takes about as long as a whole random read from a
+#: cache group.
 _ABSENT_S: Final = 10.0
 _ABSENT_MAX: Final = 1 << 16
-#: The event loop reads and verifies at most so many bytes itself.
+#: The longest read that the event loop performs and verifies without a thread.
 _SHORT_BYTES: Final = 4 * SEGMENT_BYTES
 
 
 class DiskTier:
-    """A Tier. `missed` is told of each fetch that goes on to `further`. Queued writes reserve `memory`."""
+    """The Tier of the disk cache. It calls `missed` for each fetch that it passes to `further`. Queued writes
+    reserve `memory`.
+    """
 
     def __init__(
         self,
@@ -56,7 +59,7 @@ class DiskTier:
         self.hits = self.misses = 0
 
     def read_now(self, ref: BlockRef, start: int, length: int) -> memoryview | None:
-        """Verified bytes, if they are few, their file is open, and the page cache has them."""
+        """Return verified bytes without blocking, if the range is short, its file is open, and it is in the page cache."""
         file = self._open.get(ref)
         if file is None or (trailer := file.trailer) is None or length > _SHORT_BYTES:
             return None
@@ -77,24 +80,26 @@ class DiskTier:
             await asyncio.wait([self._writing[ref]])
         if fetch.is_whole or self._absent_until_s.get(ref, 0.0) <= self._clock.time():
             key = self._objects.key(*ref)
-            found = await self._cache.run(key, partial(self._load, key, ref, fetch.span, _from_pieces(fetch)))
-            if found is not None:
+            block_data = await self._cache.run(key, partial(self._load, key, ref, fetch.span, _piece_spans(fetch)))
+            if block_data is not None:
                 self.hits += 1
-                return found
+                return block_data
         self.misses += 1
         self._missed(fetch)
-        found = await self._further.read(fetch)
-        if found.stored is None:
+        block_data = await self._further.read(fetch)
+        if block_data.stored is None:
             if self._absent_until_s.get(ref, 0.0) <= self._clock.time():
                 self._absent_until_s.put(ref, self._clock.time() + _ABSENT_S)
         elif fetch.is_warming:
-            return found._replace(is_on_disk=bool(await self._write(ref, found.start, found.stored, is_read=False)))
+            return block_data._replace(
+                is_on_disk=bool(await self._write(ref, block_data.start, block_data.stored, is_read=False))
+            )
         elif self._has_space:
-            self._write(ref, found.start, found.stored)
-        return found
+            self._write(ref, block_data.start, block_data.stored)
+        return block_data
 
     def written(self, ref: BlockRef, data: Buffer) -> None:
-        """Keep an object that this process has uploaded, but only in free space: it may never be read."""
+        """Cache an object that this process has uploaded. Nothing is evicted for it, because it may never be read."""
         if self._has_space:
             self._write(ref, 0, data, displaces=False)
 
@@ -124,7 +129,7 @@ class DiskTier:
             put = partial(CacheDisk.put, key=key, parts=(stored,), displaces=displaces, is_read=is_read)
             writing = self._cache.run(key, put)
 
-        def ended(_: object) -> None:
+        def on_done(_: object) -> None:
             self._writing_bytes -= size
             self._memory.reserve(-size)
             if self._writing.get(ref) is writing:
@@ -134,7 +139,7 @@ class DiskTier:
         self._writing[ref] = writing
         self._writing_bytes += size
         self._memory.reserve(size)
-        writing.add_done_callback(ended)
+        writing.add_done_callback(on_done)
         return writing
 
     # in the disk's threads
@@ -145,8 +150,8 @@ class DiskTier:
         block_id = self._objects.block(key)
         try:
             if span != (0, block_id.size):
-                if (found := self._load_range(key, ref, span, disk)) is not None:
-                    return found
+                if (block_data := self._load_range(key, ref, span, disk)) is not None:
+                    return block_data
             elif (data := disk.read(key)) is not None:
                 return BlockData(0, self._codec.decode(data, block_id), is_on_disk=True)
         except BlockCorrupt:
@@ -174,8 +179,11 @@ class DiskTier:
         return segments and BlockData(span.start, segments.payload, is_on_disk=True)
 
 
-def _from_pieces(fetch: Fetch) -> tuple[BlockSpan, ...]:
-    """The spans that pieces may answer, longest first. A warm-up needs the whole object, because only that can be pinned."""
+def _piece_spans(fetch: Fetch) -> tuple[BlockSpan, ...]:
+    """Return the spans to look for in a partly cached object, longest first.
+
+    A warm-up gets none, because only whole objects can be pinned.
+    """
     if fetch.is_warming:
         return ()
     return (fetch.span,) if (least := fetch.least) is None else (fetch.span, least)

@@ -16,7 +16,7 @@ from keelfs.base.clock import Clock
 
 #: The user for whom the running code works. A driver sets it for each request, and tasks inherit it. It grants no rights.
 USER: Final = ContextVar("user", default=0)
-#: These count as users of their own, because they work for everybody.
+#: Pseudo-users for the work that serves all users.
 PACKS: Final = -1
 COMPACTION: Final = -2
 
@@ -28,18 +28,21 @@ class HeldByUser(dict[int, int]):
     """How much of something each user holds. Users who hold nothing have no entry."""
 
     def add(self, user: int, amount: int) -> None:
-        if held := self.pop(user, 0) + amount:
-            self[user] = held
+        if total := self.pop(user, 0) + amount:
+            self[user] = total
 
     def must_wait(self, user: int, used: int, limit: int) -> bool:
-        """Whether a buffer is full for this user. Half of an equal share is allowed until the buffer holds twice its limit:
-        the others then wait until their data has left."""
+        """Return whether this user must wait for space in a buffer.
+
+        Even if the buffer is over its limit, a user may hold half of an equal share, until the buffer reaches twice its limit.
+        Users who hold more wait until their data has drained.
+        """
         if used <= limit:
             return False
         if 2 * len(self) * self.get(user, 0) > limit:
             return True
-        # One user's many writers, which all wait already, must not stop the others.
-        return used > 2 * limit and sum(min(held, limit) for held in self.values()) > 2 * limit
+        # Count at most `limit` per user. Otherwise one user's many blocked writers would block all other users.
+        return used > 2 * limit and sum(min(amount, limit) for amount in self.values()) > 2 * limit
 
 
 class FairTurns:
@@ -70,7 +73,7 @@ class FairTurns:
 
     def _grant(self) -> None:
         while self._waiting:
-            user = min(self._waiting, key=lambda one: self._held.get(one, 0))
+            user = min(self._waiting, key=lambda candidate: self._held.get(candidate, 0))
             if self._free <= (0 if user in self._held else -self._extra):
                 return
             queue = self._waiting.pop(user)
@@ -92,10 +95,11 @@ class FairPace:
         self._clock = clock
         self._served = 0.0  # the virtual time: the bytes carried for a user who was always busy
         self._served_at_s = 0.0
-        self._ends: dict[int, float] = {}  # by busy user: the virtual time at which all their bytes are carried
+        # Maps each busy user to the virtual time at which all their bytes have been transferred.
+        self._ends: dict[int, float] = {}
 
     def charge(self, count: int) -> float:
-        """Count bytes of the current user, without waiting. Returns the virtual time at which they may begin."""
+        """Charge bytes to the current user without waiting. Return the virtual time at which their transfer may begin."""
         if not self._bytes_per_s:
             return 0.0
         self._advance()
@@ -113,7 +117,8 @@ class FairPace:
 
     def _advance(self) -> None:
         now_s = self._clock.time()
-        carried, self._served_at_s = (now_s - self._served_at_s) * self._bytes_per_s, now_s
+        carried = (now_s - self._served_at_s) * self._bytes_per_s
+        self._served_at_s = now_s
         for user in sorted(self._ends, key=self._ends.__getitem__):
             needed = (self._ends[user] - self._served) * len(self._ends)
             if carried < needed:

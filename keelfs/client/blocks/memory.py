@@ -37,30 +37,33 @@ class Fragment:
 
 
 class BlockMemory:
-    """Keeps two kinds of fragments. Those that a stream has not read yet are worth more, because they are certain to be needed.
-    The others take at most a third of the limit. What streams have passed takes a sixteenth: it is rarely read again, and
-    memory that is reused at once is faster. Within each kind, the least recently used fragment is dropped first."""
+    """The memory cache of block fragments.
+
+    Fragments that were read ahead for a stream have priority, because they are certain to be needed. All other fragments take
+    at most a third of the limit. Among these, fragments that a stream has consumed take at most a sixteenth of the limit: they
+    are rarely read again, and memory that is reused at once is faster. Each kind is evicted in LRU order.
+    """
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
-        # Sorted by their start. None covers another, so they are also sorted by their end.
+        # Each list is sorted by start. No fragment covers another, so it is also sorted by end.
         self._fragments: dict[BlockRef, list[Fragment]] = {}
         self._ahead: OrderedDict[Fragment, None] = OrderedDict()
         self._others: OrderedDict[Fragment, None] = OrderedDict()
         self._others_bytes = 0
-        self._passed: OrderedDict[Fragment, None] = OrderedDict()  # those of the others that a stream has read
+        self._passed: OrderedDict[Fragment, None] = OrderedDict()  # the subset of `_others` that a stream has consumed
         self._passed_bytes = 0
         self._reserved = 0
         self.used = 0
 
-    def find(self, ref: BlockRef, at: int) -> Fragment | None:
-        """A fragment with this byte. Does not count as a use."""
+    def find(self, ref: BlockRef, offset: int) -> Fragment | None:
+        """Return a fragment that contains the byte at `offset`, without changing the LRU order."""
         fragments = self._fragments.get(ref, ())
-        index = bisect_right(fragments, at, key=_START)
-        return fragments[index - 1] if index and at < fragments[index - 1].end else None
+        index = bisect_right(fragments, offset, key=_START)
+        return fragments[index - 1] if index and offset < fragments[index - 1].end else None
 
     def take(self, fragment: Fragment, start: int, end: int) -> memoryview:
-        """The bytes from `start` to `end` of the block, as far as the fragment has them. The fragment may have been dropped."""
+        """Return the fragment's part of the block's bytes from `start` to `end`. This also works for an evicted fragment."""
         part = fragment.data[start - fragment.start : end - fragment.start]
         if fragment in self._ahead:
             fragment.unread -= len(part)
@@ -113,7 +116,7 @@ class BlockMemory:
             # Streams that have ended leave unread fragments behind. Those must not displace all others.
             if self._others_bytes > limit // 16:
                 self._drop(next(iter(self._others)))
-            # Requests that wait for a store that hangs reserve memory without using it. They must not stop cached reads.
+            # Requests to a hung store reserve memory without using it. Keep a quarter, so that cached reads still work.
             elif self.used > limit // 4:
                 self._drop(next(iter(self._ahead)))
             else:
@@ -157,8 +160,10 @@ class WriteBudget:
         return self.used > self.limit_bytes
 
     @property
-    def idle_is_much(self) -> bool:
-        """Whether waiting is not enough, because too much data is not even being uploaded."""
+    def needs_flush(self) -> bool:
+        """Whether more than half of the limit is data whose upload has not started, so that writers must flush before they
+        wait.
+        """
         return self.used - self.uploading > self.limit_bytes // 2
 
     def take(self, size: int) -> None:
@@ -187,7 +192,7 @@ class WriteBudget:
 
 
 class FileBudget:
-    """One file's part of a WriteBudget. All of it is charged to one `user`: the first who wrote since the part was empty."""
+    """One file's part of a WriteBudget. All of it is charged to `user`, the first writer since the part was last empty."""
 
     __slots__ = ("_used", "user", "whole")
 
@@ -218,8 +223,10 @@ class FileBudget:
 
 
 class BorrowedBudget(WriteBudget):
-    """The budget of an attached volume: what the client's other volumes leave of `whole`. It has at least `least_bytes`, so
-    that a volume whose store hangs does not stop the others."""
+    """The budget of an attached volume: the part of `whole` that the client's other volumes do not use.
+
+    It is at least `least_bytes`, so that a volume whose store hangs does not block the others.
+    """
 
     def __init__(self, whole: WriteBudget, memory: BlockMemory, least_bytes: int) -> None:
         super().__init__(whole.limit_bytes, memory)

@@ -1,7 +1,7 @@
 """Keeps files of the disk cache open after a small read.
 
-Only a disk's threads may open its files, and the way through a thread takes longer than the rest of a small read. With an open
-file, the event loop reads what the page cache has by itself. That never waits for the disk (RWF_NOWAIT in preadv2(2)).
+Only a disk's threads may open its files, and the round trip to a thread takes longer than the rest of a small read. Once a file
+is open, the event loop reads directly from the page cache. Such a read never waits for the disk (RWF_NOWAIT in preadv2(2)).
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.objects.block import BlockCorrupt, Trailer
 from keelfs.objects.local_dir import pread_nowait
 
-#: An open file keeps its space on the disk after it was evicted, and its reads do not count as uses. So both are bounded.
+#: An open file occupies disk space even after its eviction, and its reads do not count as uses. So the total size of the open
+#: files and the time that each stays open are both limited.
 _OPEN_BYTES_MAX: Final = 1 << 30
 _OPEN_S: Final = 20.0
 _CLOSING_THREADS: Final = 4
 
 
 class CacheFile(NamedTuple):
-    """An open file of the cache. Offsets and lengths are those of ObjectStore.get. `trailer`: if a reader has verified it."""
+    """An open cache file. Offsets and lengths work as in ObjectStore.get. `trailer` is set once a reader has verified it."""
 
     fd: int
     size: int
@@ -53,14 +54,14 @@ class CacheFile(NamedTuple):
 
 
 class OpenCacheFiles:
-    """The open cache files. A disk's threads call `leave`; other methods, and the files of `get`, are for the event loop."""
+    """The open cache files. A disk's threads call `leave`. Only the event loop may use the other methods and the files."""
 
     def __init__(self, block_bytes: int, descriptors: int) -> None:
-        """`descriptors`: how many the process may have."""
+        """`descriptors` is the process's limit of open files."""
         self._open: dict[BlockRef, CacheFile] = {}
         self.get = self._open.get
-        self._most = min(_OPEN_BYTES_MAX // block_bytes, descriptors // 8)
-        self._descriptors = threading.Semaphore(self._most)
+        self._open_max = min(_OPEN_BYTES_MAX // block_bytes, descriptors // 8)
+        self._descriptors = threading.Semaphore(self._open_max)
         self._closing = Workers("disk-close", _CLOSING_THREADS)
         self._aged: list[BlockRef] = []
         self._aging = Alarm(self._close_aged)
@@ -68,10 +69,10 @@ class OpenCacheFiles:
 
     @property
     def is_half_full(self) -> bool:
-        return len(self._open) >= self._most // 2
+        return len(self._open) >= self._open_max // 2
 
     def leave(self, ref: BlockRef, file: CacheFile, *, stays_open: bool) -> None:
-        """Take over a file. It is closed at once unless it `stays_open` and there is room."""
+        """Take ownership of a file. Keep it open if `stays_open` is set and there is room, and otherwise close it."""
         if not (stays_open and self._descriptors.acquire(blocking=False)):
             with contextlib.suppress(OSError):
                 os.close(file.fd)
@@ -87,7 +88,7 @@ class OpenCacheFiles:
 
     def close(self) -> None:
         self._aging.close()
-        for _ in range(self._most):  # a thread that is still at work must keep no file open
+        for _ in range(self._open_max):  # drain the semaphore, so that running threads close their files themselves
             self._descriptors.acquire(blocking=False)
         while self._open:
             self._closing.send(os.close, self._open.popitem()[1].fd)

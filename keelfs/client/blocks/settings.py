@@ -53,7 +53,9 @@ class DataSettings:
 
     @property
     def packed_above_bytes(self) -> int:
-        """The size above which files of a burst (lease/batcher.py) go to packs. It is the inline size, if that was raised."""
+        """The size above which the files of a burst (lease/batcher.py) are packed. It is the inline size if that exceeds the
+        default.
+        """
         return self.inline_bytes if self.inline_bytes > 4096 else min(self.inline_bytes, 1024)
 
     @property
@@ -67,5 +69,5 @@ class DataSettings:
 
     @property
     def window_bytes_max(self) -> int:
-        """The most to fetch ahead of all streams together. More would only wait for a turn, before other programs' reads."""
+        """The limit of read-ahead for all streams together. More would only queue up and delay the reads of other programs."""
         return self.requests_max * self.block_bytes * 3 // 4

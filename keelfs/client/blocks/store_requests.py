@@ -1,12 +1,13 @@
-"""Sends requests to the object store from threads: a limited number at a time, at a limited rate, and again if necessary.
+"""Sends requests to the object store from threads, with limits on concurrency and bandwidth, and with retries.
 
 A request is sent again in two cases:
- - It has failed with a transient error. The pauses grow, and the attempts go on until a deadline.
- - It takes much longer than the recent requests of its size. This hedged request runs beside the first, and the first answer
-   counts. A budget limits hedged requests, so that they do not add to the load of a store that is slow for everybody.
 
-The same deadline ends the wait for a request that hangs, and for the requests that queue behind it. Time in a queue does not
-count while the store answers other requests: behind a limit of bandwidth, it can exceed the timeout.
+ - It has failed with a transient error. It is retried with growing pauses, until a deadline.
+ - It takes much longer than recent requests of its size. A hedged request then races against it, and the first answer wins. A
+   budget limits hedging, so that it does not add load to a store that is slow for all clients.
+
+The deadline also applies to a request that hangs, and to the requests queued behind it. Time in the queue does not count while
+the store answers other requests, because a bandwidth limit alone can make it exceed the timeout.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from keelfs.objects.object_store import ObjectStoreError, once
 
 T = TypeVar("T")
 
-#: A request is late after this many times the 90th percentile of its peers, but not before _LATE_MIN_S.
+#: A request is late after this many times the 90th percentile of recent requests of its size, but not before _LATE_MIN_S.
 _LATE_FACTOR: Final = 4
 _LATE_MIN_S: Final = 0.25
-#: Without enough peers, as in a new process. Nothing else ends an answer that trickles.
-_LATE_ALONE_S: Final = 10.0
-_PEERS: Final = 64
-_PEERS_MIN: Final = 8
-#: Each request earns this part of a hedged one. One that wins its race gets most of its cost back.
-_EARNED: Final = 0.01
+#: The threshold while there are too few samples, as in a new process. Nothing else would cut short an answer that trickles in.
+_LATE_DEFAULT_S: Final = 10.0
+_SAMPLES_MAX: Final = 64
+_SAMPLES_MIN: Final = 8
+#: A hedged request costs one token. Each answer earns a fraction of a token, and a hedge that wins gets most of its cost back.
+_TOKENS_PER_ANSWER: Final = 0.01
 _REFUND: Final = 0.75
-_SAVED_MAX: Final = 2.0
+_TOKENS_MAX: Final = 2.0
 _WARN_EVERY_S: Final = 30.0
 _FOREVER_S: Final = 1e9  # timers take no infinite delay
 
@@ -47,37 +48,42 @@ class Hedging:
     """Decides when a request is late, and whether it may be sent a second time. Pure logic: no I/O."""
 
     def __init__(self) -> None:
-        self._durations_s: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_PEERS))
-        self._saved = _SAVED_MAX
+        self._durations_s: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=_SAMPLES_MAX))
+        self._tokens = _TOKENS_MAX
 
     def late_s(self, size: int) -> float:
         """The time after which a request of about `size` bytes counts as late."""
-        peers = self._durations_s[_size_class(size)]
-        if len(peers) < _PEERS_MIN:
-            return _LATE_ALONE_S
-        return max(_LATE_MIN_S, _LATE_FACTOR * sorted(peers)[len(peers) * 9 // 10 - 1])
+        samples = self._durations_s[_size_class(size)]
+        if len(samples) < _SAMPLES_MIN:
+            return _LATE_DEFAULT_S
+        return max(_LATE_MIN_S, _LATE_FACTOR * sorted(samples)[len(samples) * 9 // 10 - 1])
 
     def answered(self, size: int, duration_s: float) -> None:
         self._durations_s[_size_class(size)].append(duration_s)
-        self._saved = min(self._saved + _EARNED, _SAVED_MAX)
+        self._tokens = min(self._tokens + _TOKENS_PER_ANSWER, _TOKENS_MAX)
 
     def won(self) -> None:
-        self._saved = min(self._saved + _REFUND, _SAVED_MAX)
+        self._tokens = min(self._tokens + _REFUND, _TOKENS_MAX)
 
     def spend(self) -> bool:
-        is_allowed = self._saved >= 1
-        self._saved -= is_allowed
+        is_allowed = self._tokens >= 1
+        self._tokens -= is_allowed
         return is_allowed
 
 
 def _size_class(size: int) -> int:
-    """The class of sizes within a factor of four. Below 256 KiB, the round trip matters and the size does not."""
+    """Return the size class. Each spans a factor of four, but all sizes below 256 KiB share one, because latency dominates
+    there.
+    """
     return ((size >> 18).bit_length() + 1) // 2
 
 
 class StoreRequests:
-    """Sends and retries requests to the store. `workers` should have more than `at_once` threads: a request that has lost a
-    race keeps its thread until it ends. With a `timeout_s` of 0, a request gets one attempt, however long that takes."""
+    """Sends and retries requests to the store, `at_once` at a time.
+
+    `workers` should have more threads than that, because the loser of a race occupies its thread until it finishes. With a
+    `timeout_s` of 0, a request gets one attempt, however long that takes.
+    """
 
     def __init__(self, workers: Workers, clock: Clock, *, at_once: int, timeout_s: float, pace: FairPace | None = None) -> None:
         self.workers = workers
@@ -89,14 +95,17 @@ class StoreRequests:
         self._pace = pace or FairPace(0, clock)
         self._hedging = Hedging()
         self._quiet_until_s = self._answered_s = 0.0
-        #: For each failed request: when the store had last answered before it was sent.
+        #: For each failed request, the time of the store's last answer before that request was sent.
         self._worked_until_s: weakref.WeakKeyDictionary[ObjectStoreError, float] = weakref.WeakKeyDictionary()
         self.retries = self.hedged = 0
 
     async def retried(self, attempt: Callable[[], Awaitable[T]], given_up: Callable[[], bool] = bool) -> T:
-        """The result of the first attempt that succeeds. Raises ObjectStoreError: one that is permanent, or the last one after
-        the deadline or when `given_up` returns true; by default it never does."""
-        queued_s = 0.0  # behind requests that the store has answered
+        """Retry `attempt` until it succeeds, and return its result.
+
+        A permanent ObjectStoreError is raised at once. A transient one is raised after the deadline, or when `given_up` returns
+        true, which the default never does.
+        """
+        queued_s = 0.0  # time spent queued behind requests that the store has answered
         backoff = Backoff(self._policy, clock=lambda: self._clock.time() - queued_s)
         while True:
             began_s = self._clock.time()
@@ -116,14 +125,14 @@ class StoreRequests:
         """Make one attempt, which moves about `size` bytes. `request` blocks; it may run twice, and outlive this call."""
         queued_s = self._clock.time()
         async with self._turns.turn():
-            # The time in the queue counts only as far as the store has answered nobody.
-            left_s = self._timeout_s - (self._clock.time() - max(queued_s, self._answered_s))
-            if left_s <= 0:
-                raise self._silence()
+            # Time in the queue counts only from the store's last answer to any request.
+            remaining_s = self._timeout_s - (self._clock.time() - max(queued_s, self._answered_s))
+            if remaining_s <= 0:
+                raise self._timeout_error()
             await self._pace.take(size)
             began_s, worked_until_s = self._clock.time(), self._answered_s
             try:
-                result = await self._race(request, size, left_s)
+                result = await self._race(request, size, remaining_s)
             except ObjectStoreError as error:
                 self._worked_until_s[error] = worked_until_s
                 raise
@@ -131,23 +140,25 @@ class StoreRequests:
             self._hedging.answered(size, self._answered_s - began_s)
             return result
 
-    def _silence(self) -> ObjectStoreError:
-        why = f"the object store has not answered for {self._timeout_s:g} s; check it, or raise --store-timeout"
-        return ObjectStoreError(why, transient=True)
+    def _timeout_error(self) -> ObjectStoreError:
+        message = f"the object store has not answered for {self._timeout_s:g} s; check it, or raise --store-timeout"
+        return ObjectStoreError(message, transient=True)
 
-    async def _race(self, request: Callable[[], T], size: int, left_s: float) -> T:
-        """The first result within `left_s`, or the last error."""
+    async def _race(self, request: Callable[[], T], size: int, remaining_s: float) -> T:
+        """Run the request, and hedge it if it is late. Return the first result within `remaining_s`, or raise the
+        last error.
+        """
         outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         running: list[asyncio.Future[T]] = []
         timer: Timer
 
         def start() -> None:
             running.append(self.workers.run(once, request))
-            running[-1].add_done_callback(ended)
+            running[-1].add_done_callback(on_done)
 
         def hedge() -> None:
             nonlocal timer
-            timer = self._clock.call_later(left_s - late_s, give_up)
+            timer = self._clock.call_later(remaining_s - late_s, give_up)
             if not outcome.done() and self._hedging.spend():
                 self.hedged += 1
                 self._pace.charge(size)  # later requests wait for these bytes
@@ -160,20 +171,20 @@ class StoreRequests:
 
         def give_up() -> None:
             if not outcome.done():
-                outcome.set_exception(self._silence())
+                outcome.set_exception(self._timeout_error())
 
-        def ended(one: asyncio.Future[T]) -> None:
-            running.remove(one)
-            if one.cancelled():
+        def on_done(attempt: asyncio.Future[T]) -> None:
+            running.remove(attempt)
+            if attempt.cancelled():
                 return
-            if (error := one.exception()) is None and not outcome.done():
-                outcome.set_result(one.result())
+            if (error := attempt.exception()) is None and not outcome.done():
+                outcome.set_result(attempt.result())
             elif error is not None and not running and not outcome.done():
                 outcome.set_exception(error)
 
         start()
         late_s = self._hedging.late_s(size)
-        timer = self._clock.call_later(min(late_s, left_s), hedge if late_s < left_s else give_up)
+        timer = self._clock.call_later(min(late_s, remaining_s), hedge if late_s < remaining_s else give_up)
         try:
             return await outcome
         finally:

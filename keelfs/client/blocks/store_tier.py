@@ -3,7 +3,7 @@
 Rules
  - Data that fails its checksum is read again, from another copy if the store has one. The damage may have happened in transit.
  - A missing object raises ObjectMissing. Only the reader knows whether its chunk map is still valid.
- - A presigned URL is requested here, so cached blocks need none. If the mount may have none, the server reads the needed bytes.
+ - Only this tier requests presigned URLs, so cached blocks need none. If the grant allows none, the server reads the bytes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class NoUrl(ObjectDenied):
 
 
 class StoreTier:
-    """A Tier. `urls`: those that `store` uses."""
+    """The Tier of the object store. `urls` must be the source of presigned URLs that `store` uses."""
 
     def __init__(
         self, store: ObjectStore, settings: DataSettings, requests: StoreRequests, urls: UrlSource | None = None
@@ -52,13 +52,13 @@ class StoreTier:
 
     async def read(self, fetch: Fetch) -> BlockData:
         try:
-            return await self._undamaged(fetch, fetch.span)
+            return await self._read_intact(fetch, fetch.span)
         except BlockCorrupt:
             if (least := fetch.least) is None:
                 raise
-        return await self._undamaged(fetch, least)  # each segment has its own checksum, so the needed ones may be intact
+        return await self._read_intact(fetch, least)  # each segment has its own checksum, so the needed ones may be intact
 
-    async def _undamaged(self, fetch: Fetch, span: BlockSpan) -> BlockData:
+    async def _read_intact(self, fetch: Fetch, span: BlockSpan) -> BlockData:
         for number in range(READS_MAX - 1):
             try:
                 return await self._requests.retried(partial(self._attempt, fetch, span, self._gets[number % 2]))
@@ -76,13 +76,15 @@ class StoreTier:
                 raise NoUrl(f"the grant allows no URL for {self._objects.key(*ref)}")
             (start, end), place = fetch.need.span, fetch.need.place
             return BlockData(start, memoryview(buffers.joined(await urls.read(ref, place, start, end - start))))
-        found = await self._requests.send(partial(self._load, ref, span, get, self._trailers.get(ref)), span.end - span.start)
-        if isinstance(found.stored, VerifiedSegments):
-            self._trailers.put(ref, found.stored.trailer)
-        self.fetched_bytes += len(
-            found.stored.stored if isinstance(found.stored, VerifiedSegments) else found.stored or found.payload
+        block_data = await self._requests.send(
+            partial(self._load, ref, span, get, self._trailers.get(ref)), span.end - span.start
         )
-        return found
+        if isinstance(block_data.stored, VerifiedSegments):
+            self._trailers.put(ref, block_data.stored.trailer)
+            self.fetched_bytes += len(block_data.stored.stored)
+        else:
+            self.fetched_bytes += len(block_data.stored or block_data.payload)
+        return block_data
 
     # in worker threads
 
@@ -92,19 +94,19 @@ class StoreTier:
         if span == (0, ref.size):
             data = get(key, 0, None)
             return BlockData(0, self._codec.decode(data, block_id), data, is_from_store=True)
-        if (found := self._load_in_place(key, span, look=False)) is not None:
-            return found
+        if (block_data := self._load_in_place(key, span, look=False)) is not None:
+            return block_data
         try:
             segments = self._codec.read_range(partial(get, key), block_id, *span.segments, trailer)
         except BlockCorrupt:
-            if (found := self._load_in_place(key, span, look=True)) is not None:
-                return found
+            if (block_data := self._load_in_place(key, span, look=True)) is not None:
+                return block_data
             raise
         assert segments is not None  # a store raises an error where a cache returns None
         return BlockData(span.start, segments.payload, segments, is_from_store=True)
 
     def _load_in_place(self, key: str, span: BlockSpan, *, look: bool) -> BlockData | None:
-        """Read a span from an imported object; None if the block is not in one. An encrypted block never is."""
+        """Read a span in place from a foreign object. Return None for any other block, which includes all encrypted blocks."""
         if self._in_place is None or not self._codec.is_plain(self._objects.block(key)):
             return None
         data = self._in_place.read_in_place(key, span.start, span.end - span.start, look=look)

@@ -1,9 +1,9 @@
-"""The interface of the places that have blocks. A fetch passes down a chain of tiers until one has the bytes:
+"""The interface of the caches and stores that hold blocks. A fetch passes down a chain of tiers until one has the bytes:
 
     BlockSource (memory)  ->  DiskTier  ->  GroupTier  ->  StoreTier
 
-Each tier answers, or asks the next one. On the way back it may keep a copy. A tier returns only verified bytes. Only the last
-one raises ObjectStoreError or BlockCorrupt. Any raises FsError if this process lacks the block's key.
+Each tier answers, or asks the next tier and may cache the result. A tier returns only verified bytes. Only the last tier raises
+ObjectStoreError or BlockCorrupt. Any tier raises FsError if this process lacks the block's encryption key.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ class BlockSpan(NamedTuple):
 
     @property
     def segments(self) -> tuple[int, int]:
-        """The number of the first segment that it touches, and how many it touches."""
+        """The index of the first segment that the span touches, and the number of segments."""
         first = self.start // SEGMENT_BYTES
         return first, segment_count(self.end) - first
 
 
 class BlockNeed(NamedTuple):
-    """What a program waits for. `place`: of its first byte, or None if the data is not committed."""
+    """The bytes that a program waits for. `place` is their position in the file, or None if they are not committed."""
 
     span: BlockSpan
     place: FilePosition | None
@@ -45,13 +45,15 @@ class BlockNeed(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Fetch:
-    """A request to the tiers, for `span`: whole segments. A tier that cannot deliver all of it may deliver just `need`.
+    """A request to the tiers for `span`, which consists of whole segments.
 
-    Read-ahead and warm-ups have no `need` until a program waits for them."""
+    A tier that cannot return the whole span may return only `need`. Read-ahead and warm-ups have no `need` until a program
+    waits for them.
+    """
 
     ref: BlockRef
     span: BlockSpan
-    place: FilePosition | None  # entitles to the block's presigned URL, and finds its digest
+    place: FilePosition | None  # needed to get the block's presigned URL and its digest
     need: BlockNeed | None = None
     for_stream: bool = False  # a read stream will read all of it, so memory keeps it until then
     is_warming: bool = False  # the fetch ends only when the disk cache has the block, or has refused it
@@ -63,7 +65,7 @@ class Fetch:
 
     @property
     def least(self) -> BlockSpan | None:
-        """The segments of `need`, for a tier that cannot deliver `span`. None without a `need`, or if they are the same."""
+        """The segments that cover `need`, as a fallback for `span`. None if there is no `need`, or if they equal `span`."""
         least = None if self.need is None else self.need.span.widened(SEGMENT_BYTES, self.ref.size)
         return None if least == self.span else least
 
@@ -75,7 +77,7 @@ class Fetch:
             call(self.need)
 
     def note_need(self, need: BlockNeed) -> None:
-        """Record that a program has begun to wait for the fetch. Only the first one counts."""
+        """Record that a program has begun to wait for the fetch. Later calls are ignored."""
         if self.need is None:
             self.need = need
             for call in self._waiting:
@@ -83,8 +85,11 @@ class Fetch:
 
 
 class BlockData(NamedTuple):
-    """Verified bytes of a block's payload, from `start` on. `stored`: the same data as the store has it, encoded and with
-    checksums, if a nearer tier should keep a copy. `is_on_disk`: the disk cache has the whole object."""
+    """Verified bytes of a block's payload, beginning at `start`.
+
+    `stored` is set if an earlier tier should cache the data. It is the same data in the store's format, encoded and with
+    checksums. `is_on_disk` is true if the disk cache has the whole object.
+    """
 
     start: int
     payload: memoryview

@@ -28,8 +28,8 @@ T = TypeVar("T")
 
 #: A read or upload fails when it has needed new URLs this many times in a row.
 _RENEWALS_MAX: Final = 4
-_USED_S: Final = 0.8 * URL_LIFE_S
-_KNOWN_MAX: Final = 8192
+_URL_CACHED_S: Final = 0.8 * URL_LIFE_S
+_CACHED_URLS_MAX: Final = 8192
 _OUTDATED: Final = (errno.ESTALE, errno.ENOENT, errno.ENODATA)
 
 
@@ -48,7 +48,7 @@ class Urls:
     put: tuple[str, ...]
     until_s: float
     is_refused: bool = False
-    stored_bytes: int = 0  # that `put` is for; see meta.proto's SliceUrls
+    stored_bytes: int = 0  # the object length that `put` is valid for; see meta.proto's SliceUrls
     storage_class: str = ""
 
 
@@ -69,8 +69,8 @@ class UrlSource:
         self._client = client
         self._clock = clock
         self._objects = client.settings.objects(client.url.volume)
-        self._known: BoundedMap[str, Urls] = BoundedMap(_KNOWN_MAX)
-        self._asking: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by slice
+        self._known: BoundedMap[str, Urls] = BoundedMap(_CACHED_URLS_MAX)
+        self._slice_locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
         self._requests = asyncio.Semaphore(REQUESTS_MAX // 2)
 
     @property
@@ -93,57 +93,60 @@ class UrlSource:
     async def for_writing(self, ref: BlockRef, stored_bytes: int = 0, storage_class: str = "") -> None:
         """Get the URLs for a block of a slice that is not committed yet. `stored_bytes`: the length of the object to write."""
         key = self._objects.key(*ref)
-        async with self._asking.setdefault(ref.slice, asyncio.Lock()):
+        async with self._slice_locks.setdefault(ref.slice, asyncio.Lock()):
             urls = self.known(key)
             if urls is None or (stored_bytes and (stored_bytes, storage_class) != (urls.stored_bytes, urls.storage_class)):
-                wanted = pb.SliceUrls(slice=ref.slice, block=ref.number, size=ref.size, stored_bytes=stored_bytes)
-                wanted.storage_class = storage_class
-                await self._ask(pb.Request(slice_urls=wanted), key)
+                query = pb.SliceUrls(slice=ref.slice, block=ref.number, size=ref.size, stored_bytes=stored_bytes)
+                query.storage_class = storage_class
+                await self._ask(pb.Request(slice_urls=query), key)
 
     async def for_reading(self, ref: BlockRef, place: FilePosition | None) -> bool:
-        """Get the URLs for a block. False: there are none, use `read`. `place`: None for data that is not committed yet."""
+        """Get the URLs for a block, and return whether the grant allows any. If not, use `read`.
+
+        `place` is None for data that is not committed yet.
+        """
         if place is None:
             await self.for_writing(ref)
             return True
         key = self._objects.key(*ref)
-        async with self._asking.setdefault(ref.slice, asyncio.Lock()):
+        async with self._slice_locks.setdefault(ref.slice, asyncio.Lock()):
             if (urls := self.known(key)) is not None:
                 return bool(urls.get)
-            wanted = pb.FileUrls(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number)
-            response = await self._ask_of_file(lambda: pb.Request(file_urls=wanted), f"{key} for byte {place.offset}")
+            query = pb.FileUrls(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number)
+            response = await self._ask_of_file(lambda: pb.Request(file_urls=query), f"{key} for byte {place.offset}")
             if not response.urls:
                 self._keep(pb.BlockUrls(key=key))
             return bool(response.urls)
 
     async def read(self, ref: BlockRef, place: FilePosition, start: int, length: int) -> list[bytes]:
         """Read through the server, which verifies the bytes."""
-        what = f"{self._objects.key(*ref)} for {length} bytes at {place.offset}"
+        description = f"{self._objects.key(*ref)} for {length} bytes at {place.offset}"
 
-        async def part(at: int) -> bytes:
-            wanted = pb.ReadBlock(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number, start=at)
-            wanted.length = min(READ_BYTES_MAX, start + length - at)
-            return (await self._ask_of_file(lambda: pb.Request(read_block=wanted), what)).data
+        async def read_part(part_start: int) -> bytes:
+            query = pb.ReadBlock(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number, start=part_start)
+            query.length = min(READ_BYTES_MAX, start + length - part_start)
+            return (await self._ask_of_file(lambda: pb.Request(read_block=query), description)).data
 
-        return await asyncio.gather(*map(part, range(start, start + length, READ_BYTES_MAX)))
+        return await asyncio.gather(*map(read_part, range(start, start + length, READ_BYTES_MAX)))
 
-    async def _ask_of_file(self, request: Callable[[], pb.Request], what: str) -> pb.Response:
+    async def _ask_of_file(self, request: Callable[[], pb.Request], description: str) -> pb.Response:
         """Ask about a file's object. If it is missing, send the journal and ask again: the server may lack new extents."""
         try:
-            return await self._ask(request(), what)
+            return await self._ask(request(), description)
         except ObjectMissing:
             if (drained := self._client.drained()) is not None:
                 await asyncio.shield(drained)
-            return await self._ask(request(), what)
+            return await self._ask(request(), description)
 
-    async def _ask(self, request: pb.Request, what: str) -> pb.Response:
+    async def _ask(self, request: pb.Request, description: str) -> pb.Response:
         try:
             async with self._requests:
                 response = await self._client.read(request)
         except FsError as error:
             if error.errno in _OUTDATED:
-                raise ObjectMissing(what) from error
+                raise ObjectMissing(description) from error
             if error.errno == ARCHIVED_ERRNO:
-                raise ObjectArchived(what) from error
+                raise ObjectArchived(description) from error
             if error.errno in (errno.EACCES, errno.EROFS):
                 raise ObjectDenied(error.detail) from error
             raise ObjectStoreError(error.detail, transient=error.errno in (errno.EAGAIN, errno.ENODEV)) from error
@@ -152,5 +155,5 @@ class UrlSource:
         return response
 
     def _keep(self, urls: pb.BlockUrls, stored_bytes: int = 0, storage_class: str = "") -> None:
-        until_s = self._clock() + _USED_S
+        until_s = self._clock() + _URL_CACHED_S
         self._known.put(urls.key, Urls(tuple(urls.get), tuple(urls.put), until_s, False, stored_bytes, storage_class))

@@ -6,8 +6,8 @@ Rules
    reported to the service later.
  - An answer that an invalidation has overtaken is not cached: `put` takes the `tick` at which the request was sent.
  - At most `limit` inodes, about 400 bytes each; the least recently used are dropped first.
- - Files that programs have read are `pinned` until the kernel forgets them. They are stored as bytes, which take half the
-   memory and no time of the garbage collector. Beyond PINNED_MAX, none is replaced: an epoch would flush out an LRU cache.
+ - Files that programs have read are `pinned` until the kernel forgets them. They are stored as bytes, which halves the memory
+   and costs no garbage collection. At PINNED_MAX, no pin is evicted, because each training epoch would flush an LRU cache.
 
 `former` keeps the last known attributes of dropped directories. A removed directory may still be open or a program's working
 directory when the metadata service has already deleted its inode.
@@ -35,7 +35,7 @@ class AttrCache:
 
     def __init__(self, limit: int = LIMIT) -> None:
         self._attrs: Recent[int, Attr] = Recent(limit)
-        #: The inodes by their `parent`. Those that have been dropped or moved stay until `_prune`.
+        #: The inodes, by their `parent`. Dropped and moved inodes stay in this index until `_prune`.
         self._children: OrderedDict[int, array[int]] = OrderedDict()
         self._indexed = 0
         self._limit = limit
@@ -46,7 +46,7 @@ class AttrCache:
         self.watch_ended_tick = 0
 
     def pin(self, ino: int) -> None:
-        """Pin the attributes of a file that a program reads. Snapshots are left out: their inode numbers are used again."""
+        """Pin the attributes of a file that a program reads, except in snapshots, whose inode numbers are reused."""
         if ino not in self.pinned and len(self.pinned) < PINNED_MAX and is_live(ino) and (attr := self.get(ino)) is not None:
             self.pinned[ino] = attr.raw
 
@@ -58,25 +58,27 @@ class AttrCache:
 
     def put(self, ino: int, attr: Attr, tick: int) -> Attr:
         """Cache attributes requested at `tick`. Returns the newest known ones, which may differ."""
+        # If the watch on the parent ended after the request was sent, no invalidation would ever remove this answer. `drop`
+        # marks it as overtaken.
         if tick < self.watch_ended_tick and self._overtakes.hit(~parent_of(attr), tick):
             self.drop(ino)
-        known = self.get(ino)
+        cached = self.get(ino)
         if tick != self.tick and self._overtakes.hit(ino, tick):
-            if known is not None and known.raw != attr.raw and known.version <= attr.version:
+            if cached is not None and cached.raw != attr.raw and cached.version <= attr.version:
                 self.drop(ino)  # the answer may be to this mount's own change, for which no invalidation comes
-            return known if known is not None and known.version > attr.version else attr
-        if known is not None:
-            # The changes of one log entry have one version. A commit's answer can overtake that of an earlier change there,
-            # which waits for other mounts.
-            ahead = known.version - attr.version or known.data_version - attr.data_version
+            return cached if cached is not None and cached.version > attr.version else attr
+        if cached is not None:
+            # All changes of one log entry have the same version, so `data_version` breaks the tie. The answer to a commit can
+            # overtake the answer to an earlier change in its entry, which waits for other mounts.
+            ahead = cached.version - attr.version or cached.data_version - attr.data_version
             if ahead > 0:
-                return known
+                return cached
             if not ahead:
-                attr = with_later_atime(attr, known)
+                attr = with_later_atime(attr, cached)
         self._attrs.put(ino, attr)
         if ino in self.pinned:
             self.pinned[ino] = attr.raw
-        if known is None or parent_of(known) != parent_of(attr):
+        if cached is None or parent_of(cached) != parent_of(attr):
             self._index(ino, parent_of(attr))
         return attr
 
@@ -111,7 +113,7 @@ class AttrCache:
         return children
 
     def end_watch(self, ino: int) -> None:
-        """Record the end of a watch, so that the answers under way about the inode's children are not cached."""
+        """Record the end of a watch, so that in-flight answers about the inode's children are not cached."""
         self._overtakes.mark(~ino)
         self.tick = self.watch_ended_tick = self._overtakes.tick
 
@@ -120,7 +122,7 @@ class AttrCache:
         return not self._overtakes.hit(ino, tick)
 
     def drop(self, ino: int) -> None:
-        """Invalidate an inode that another mount has changed, and the answers about it that are under way."""
+        """Invalidate an inode that another mount has changed, and all in-flight answers about it."""
         self._retire(self.get(ino))
         self._attrs.drop(ino)
         self.pinned.pop(ino, None)

@@ -5,7 +5,8 @@ directories that were not used since the last check are dropped first. The names
 are not cached (CachedDirectory.shed). Each of its readers has a window instead: a separate CachedDirectory that holds a
 page or two, registered here so that it receives changes.
 
-The names of files that AttrCache has pinned outlast their directory in `pinned`, for lookups only. Each takes about 120 bytes.
+When a directory is evicted, the names of files that AttrCache has pinned move to `pinned`, which serves only lookups. Each
+takes about 120 bytes there.
 
 Some names are remembered after they have left the cache, only to show paths to people (`places`).
 """
@@ -27,7 +28,7 @@ Place = tuple[int, int, bytes, bool]  # inode, parent, name, whether it is a dir
 LIMIT: Final = 200_000
 HUGE: Final = 150_000
 _DIRECTORY_WEIGHT: Final = 8
-_PINNED_WEIGHT_MAX: Final = PINNED_MAX * 5 // 4  # some are of files that the kernel has forgotten since
+_PINNED_WEIGHT_MAX: Final = PINNED_MAX * 5 // 4  # with slack for files that the kernel has since forgotten
 _CHECK_EVERY: Final = 8192
 _FORMER_MAX: Final = 10_000
 
@@ -57,11 +58,11 @@ class DirCache:
 
     def at(self, ino: int) -> CachedDirectory:
         """The cached directory, created if missing."""
-        found = self._dirs.get(ino)
-        if found is None:
-            found = self._dirs[ino] = CachedDirectory(ino)
-            self.grown(found, _DIRECTORY_WEIGHT)
-        return found
+        directory = self._dirs.get(ino)
+        if directory is None:
+            directory = self._dirs[ino] = CachedDirectory(ino)
+            self.grown(directory, _DIRECTORY_WEIGHT)
+        return directory
 
     def made(self, ino: int) -> None:
         """Record that a directory is empty, because this mount has just created it."""
@@ -70,24 +71,24 @@ class DirCache:
     def drop(self, ino: int) -> None:
         """Drop a directory that was removed."""
         self.pinned.pop(ino, None)
-        found = self._dirs.pop(ino, None)
-        if found is not None:
-            found.forget()
+        directory = self._dirs.pop(ino, None)
+        if directory is not None:
+            directory.forget()
 
     def forget(self, ino: int) -> None:
         """Forget all cached entries of a directory, since any may be outdated."""
         self.pinned.pop(ino, None)
-        for found in filter(None, (self._dirs.get(ino), *self._windows.get(ino, ()))):
-            found.forget()
+        for directory in filter(None, (self._dirs.get(ino), *self._windows.get(ino, ()))):
+            directory.forget()
 
     def window(self, ino: int, base: int) -> CachedDirectory:
         """Create a separate listing for one reader. It begins after the cookie `base`."""
-        made = CachedDirectory(ino, base=base)
-        self._windows.setdefault(ino, []).append(made)
-        return made
+        window = CachedDirectory(ino, base=base)
+        self._windows.setdefault(ino, []).append(window)
+        return window
 
     def close_window(self, window: CachedDirectory) -> None:
-        rest = [one for one in self._windows.pop(window.ino, []) if one is not window]
+        rest = [other for other in self._windows.pop(window.ino, []) if other is not window]
         if rest:
             self._windows[window.ino] = rest
 
@@ -97,10 +98,10 @@ class DirCache:
         """Cache an entry that this mount has created or moved here."""
         if parent in self.pinned:
             self.pinned[parent].pop(item.name, None)
-        found = self.at(parent)
-        found.changed(item.name)
-        found.set(item)
-        self.grown(found, 1)
+        directory = self.at(parent)
+        directory.changed(item.name)
+        directory.set(item)
+        self.grown(directory, 1)
         if self._windows:
             for window in self._windows.get(parent, ()):
                 if item.cookie:
@@ -117,9 +118,9 @@ class DirCache:
             for window in self._windows.get(parent, ()):
                 window.changed(name)
                 window.remove(name)
-        found = self.at(parent)
-        found.changed(name)
-        item = found.remove(name)
+        directory = self.at(parent)
+        directory.changed(name)
+        item = directory.remove(name)
         if item is not None:
             self._removed.append(_place(parent, item))
         return item
@@ -128,32 +129,32 @@ class DirCache:
         """Mark the cached entry for this name as possibly outdated."""
         if parent in self.pinned:
             self.pinned[parent].pop(name, None)
-        found = self._dirs.get(parent)
-        if found is not None:
-            if (item := found.names.get(name)) is not None:
+        directory = self._dirs.get(parent)
+        if directory is not None:
+            if (item := directory.names.get(name)) is not None:
                 self._removed.append(_place(parent, item))
-            found.doubt_name(name)
+            directory.doubt_name(name)
         for window in self._windows.get(parent, ()):
             window.doubt_name(name)
 
     def inodes(self) -> list[int]:
-        """All directories of which something is cached."""
+        """Return the inode numbers of all directories that are at least partly cached."""
         return [*{*self._dirs, *self._windows}]
 
     def places(self) -> Iterator[Place]:
         """Yield the former names, and then the cached ones. The cache may change during the iteration."""
         yield from (*self._in_use, *self._removed)
-        for found in list(self._dirs.values()):
-            if namespace.is_list(found.ino):  # no directory has it among its names
-                yield found.ino, namespace.split(found.ino)[1], namespace.NAME, True
-            yield from (_place(found.ino, item) for item in list(found.names.values()))
+        for directory in list(self._dirs.values()):
+            if namespace.is_list(directory.ino):  # `.snapshots` is not among its parent's entries
+                yield directory.ino, namespace.split(directory.ino)[1], namespace.NAME, True
+            yield from (_place(directory.ino, item) for item in list(directory.names.values()))
 
     def clear(self, open_files: Container[int] = ()) -> None:
         """Empty the cache. `places` keeps the names of directories and open files, which programs use without a lookup."""
-        for found in self._dirs.values():
-            used = [item for item in found.names.values() if item.type == DIRECTORY_TYPE or item.ino in open_files]
-            self._in_use.extend([_place(found.ino, item) for item in used])
-            found.forget()
+        for directory in self._dirs.values():
+            used = [item for item in directory.names.values() if item.type == DIRECTORY_TYPE or item.ino in open_files]
+            self._in_use.extend([_place(directory.ino, item) for item in used])
+            directory.forget()
         for windows in self._windows.values():
             for window in windows:
                 window.forget()
@@ -191,16 +192,16 @@ class DirCache:
         weight = self.weight()
         if weight <= self._limit:
             return
-        aim = self._limit - self._limit // 4
-        for one in [*self._dirs.values()] * 2:  # the second round drops directories that were in use as well
-            if weight <= aim:
+        target = self._limit - self._limit // 4
+        for directory in [*self._dirs.values()] * 2:  # the second round drops directories that were in use as well
+            if weight <= target:
                 return
-            if one.asking or one.filling or self._dirs.get(one.ino) is not one:
+            if directory.asking or directory.filling or self._dirs.get(directory.ino) is not directory:
                 continue
-            if one.used:
-                one.used = False
-                self._dirs[one.ino] = self._dirs.pop(one.ino)  # to the end of the queue
+            if directory.used:
+                directory.used = False
+                self._dirs[directory.ino] = self._dirs.pop(directory.ino)  # to the end of the queue
                 continue
-            weight -= _weight(one)
-            self._pin_names(one)
-            del self._dirs[one.ino]
+            weight -= _weight(directory)
+            self._pin_names(directory)
+            del self._dirs[directory.ino]

@@ -1,17 +1,19 @@
 """A cached directory: its names, and a listing in cookie order.
 
 The two are separate:
- - `names`, for lookups. `complete`: a name that is not there does not exist, unless it is in `doubt`.
- - the listing, for readdir: all entries with base < cookie <= cursor, in `_items`, ordered by `_cookies`. cursor == END means
-   that the listing has reached the end of the directory; entries that this mount adds are then part of it.
-   Removed entries leave a hole (None) until there are more holes than entries, so that a removal costs only a bisection.
 
-A name changed by another client is in `doubt` until it is looked up again, and the listing is torn. `unplaced` counts names
-whose cookie is not known. A listing is not `exact` if it is torn, or complete without a place for every name: a new reader
-then reads it again. A reader that already waits still gets the entries in doubt: a refused change leaves its name as it was.
+ - `names` serves lookups. If `complete` is set, a name that is missing there does not exist, unless it is in `doubt`.
+ - The listing serves readdir. `_items` has all entries with base < cookie <= cursor, ordered by `_cookies`. If cursor == END,
+   the listing has reached the end of the directory, and includes the entries that this mount adds. Removed entries leave a hole
+   (None) until there are more holes than entries, so that a removal costs only a bisection.
 
-Requests about the directory that are under way are counted (`ask`, `answered`). Names that change in the meantime are marked,
-so that an older answer cannot restore or remove them.
+When another client changes a name, that name is in `doubt` until it is looked up again, and the listing is *torn*. `unplaced`
+counts the names whose cookie is unknown. A listing is not `exact` if it is torn, or if it has reached the end with unplaced
+names. A new reader then fetches it again. A reader that is already waiting still gets the entries in doubt, because the other
+client's change may have been refused.
+
+In-flight requests about the directory are counted (`ask`, `answered`). Names that change in the meantime are marked, so that an
+older answer cannot restore or remove them.
 """
 
 from __future__ import annotations
@@ -45,10 +47,10 @@ class CachedDirectory:
     complete: bool = False
     absent: set[bytes] = field(default_factory=set)  # names known not to exist, while the directory is not complete
     doubt: set[bytes] = field(default_factory=set)
-    filter: NameFilter | None = None  # huge directories: instead of `complete`
+    filter: NameFilter | None = None  # replaces `complete` in huge directories
     huge: bool = False
     unplaced: int = 0
-    era: int = 0  # a page requested in another era is not part of this listing
+    era: int = 0  # counts restarts of the listing; a page requested in an earlier era is not part of it
     marks: Overtakes[bytes] = field(default_factory=Overtakes)
     asking: int = 0
     page: asyncio.Task[FsError | None] | None = None  # the page that is being read
@@ -63,7 +65,8 @@ class CachedDirectory:
     _holes: int = 0
     _torn: bool = False  # another client changed names since the listing began
     _unsettled: set[bytes] = field(default_factory=set)  # names in doubt that the current listing will settle
-    _withheld: dict[int, DirItem] = field(default_factory=dict)  # by cookie: what a torn listing lacks
+    # The doubtful entries that are missing from a torn listing, by cookie.
+    _withheld: dict[int, DirItem] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.cursor = self.base
@@ -132,7 +135,7 @@ class CachedDirectory:
             self.absent.pop()
         self.absent.add(name)
 
-    # requests under way
+    # requests in flight
 
     def ask(self) -> int:
         """Count a request about this directory that is being sent. Returns the tick to pass to `marks.hit`."""
@@ -145,7 +148,7 @@ class CachedDirectory:
             self.marks.quiet()
 
     def changed(self, name: bytes) -> None:
-        """Mark the answers under way as outdated for a name that this mount has changed."""
+        """Mark in-flight answers as outdated for a name that this mount has changed."""
         if self.asking:
             self.marks.mark(name)
 
@@ -161,20 +164,20 @@ class CachedDirectory:
         return self.base <= cookie < self.cursor
 
     def after(self, cookie: int, limit: int) -> list[DirItem]:
-        """At most `limit` known entries after `cookie`."""
+        """Return up to `limit` cached entries after `cookie`."""
         start = bisect_right(self._cookies, cookie)
         end = len(self._cookies) if self.cursor == END else bisect_right(self._cookies, self.cursor, start)
         if not self._holes:
             return self._items[start : min(end, start + limit)]  # type: ignore[return-value]  # no holes, no None
         items = self._items
-        found: list[DirItem] = []
-        for at in range(start, end):
-            item = items[at]
+        entries: list[DirItem] = []
+        for index in range(start, end):
+            item = items[index]
             if item is not None:
-                found.append(item)
-                if len(found) == limit:
+                entries.append(item)
+                if len(entries) == limit:
                     break
-        return found
+        return entries
 
     def withhold(self, item: DirItem) -> None:
         """Keep a doubtful entry that the listing lacks. It must have no attributes, or the kernel would cache it."""
@@ -186,12 +189,16 @@ class CachedDirectory:
         if not self._withheld:
             return items
         last = items[-1].cookie if items else self.cursor
-        found = {at: one for at, one in self._withheld.items() if cookie < at <= last and self._may_lack(one.name)}
-        found.update({one.cookie: one for one in items})
-        return [found[at] for at in sorted(found)]
+        by_cookie = {
+            position: item
+            for position, item in self._withheld.items()
+            if cookie < position <= last and self._may_lack(item.name)
+        }
+        by_cookie.update({item.cookie: item for item in items})
+        return [by_cookie[position] for position in sorted(by_cookie)]
 
     def _may_lack(self, name: bytes) -> bool:
-        """Whether the name may exist, and has no place in the listing."""
+        """Return whether the name may exist although it is missing from the listing."""
         return name in self.doubt or (name in self.names and not self.names[name].cookie)
 
     def relist(self) -> None:
@@ -240,7 +247,7 @@ class CachedDirectory:
         self.cursor = END
 
     def forget(self) -> None:
-        """Clear everything; requests under way count as overtaken."""
+        """Drop all cached entries, and mark all in-flight answers as outdated."""
         self.names = {}
         self.absent = set()
         self.doubt = set()
@@ -256,9 +263,10 @@ class CachedDirectory:
             self.filter = NameFilter(self.names)
             for name in self.doubt:
                 self.filter.add(name)
-        kept, self.huge = self.filter, True
+        self.huge = True
+        name_filter = self.filter
         self.forget()
-        self.filter = kept
+        self.filter = name_filter
 
     def _place(self, item: DirItem) -> None:
         cookie = item.cookie
@@ -269,13 +277,13 @@ class CachedDirectory:
             cookies.append(cookie)
             self._items.append(item)
         else:
-            at = bisect_left(cookies, cookie)
-            if cookies[at] == cookie:
-                self._holes -= self._items[at] is None
-                self._items[at] = item
+            index = bisect_left(cookies, cookie)
+            if cookies[index] == cookie:
+                self._holes -= self._items[index] is None
+                self._items[index] = item
             else:
-                cookies.insert(at, cookie)
-                self._items.insert(at, item)
+                cookies.insert(index, cookie)
+                self._items.insert(index, item)
 
     def _unplace(self, item: DirItem, new_cookie: int) -> None:
         """Remove an entry from the listing, unless the new entry has the same cookie and will replace it."""
@@ -285,15 +293,15 @@ class CachedDirectory:
             return
         if cookie == new_cookie:
             return
-        at = bisect_left(self._cookies, cookie)
-        if at < len(self._cookies) and self._cookies[at] == cookie and self._items[at] is not None:
-            self._items[at] = None
+        index = bisect_left(self._cookies, cookie)
+        if index < len(self._cookies) and self._cookies[index] == cookie and self._items[index] is not None:
+            self._items[index] = None
             self._holes += 1
             if self._holes > _HOLES_MIN and self._holes * 2 > len(self._items):
                 self._compact()
 
     def _compact(self) -> None:
-        kept = [item for item in self._items if item is not None]
-        self._items = list(kept)
-        self._cookies = [item.cookie for item in kept]
+        items = [item for item in self._items if item is not None]
+        self._items = list(items)
+        self._cookies = [item.cookie for item in items]
         self._holes = 0

@@ -1,4 +1,4 @@
-"""The first chunks of files that listings and lookups have brought before any program read them.
+"""Caches the first chunks of files, which arrive with listings and lookups before any program reads the files.
 
 A file's entry is valid while its cached attributes equal those that came with it, so no invalidation has to reach it.
 A random reader of a huge data set fills the table once, and from then on gets chunks only with its lookups.
@@ -19,7 +19,7 @@ from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
 
 _BYTES_MAX: Final = 32 << 20
-_FILE_BYTES: Final = 450  # besides its chunk. So the files are fewer than the attribute cache keeps
+_FILE_BYTES: Final = 450  # the overhead per file; it also keeps the number of files below the attribute cache's limit
 _LOOKED_UP_MAX: Final = 256  # files between their lookup and their open
 _DIRECTORIES_MAX: Final = 20_000
 _SUBDIRECTORIES_MAX: Final = 16
@@ -27,15 +27,15 @@ _SUBDIRECTORIES_MAX: Final = 16
 
 @dataclass(slots=True)
 class ListingProgress:
-    """How far the lookahead is in a directory: its entries up to the cookie `cursor` have come with their chunks."""
+    """The lookahead's progress in one directory. The entries up to the cookie `cursor` have arrived with their chunks."""
 
     cursor: int = 0
-    subdirectories: list[int] = field(default_factory=list)  # those that nobody has looked into yet
+    subdirectories: list[int] = field(default_factory=list)  # not visited yet
     last_cookie: int = 0
     misses: int = 0  # first reads that found nothing, although the listing had ended
 
     def count_miss(self) -> None:
-        """Go on after the last entry if misses recur, because the directory may have grown."""
+        """Count a miss. After repeated misses, resume a finished listing, because the directory may have grown."""
         self.misses += self.cursor == END
         if self.misses >= REQUEST_ENTRIES:
             self.cursor, self.misses = self.last_cookie, 0
@@ -56,10 +56,10 @@ class Lookahead:
         return self._bytes < _BYTES_MAX
 
     def progress(self, directory: int) -> ListingProgress:
-        found = self._directories.get(directory)
-        if found is None:
-            self._directories.put(directory, found := ListingProgress())
-        return found
+        progress = self._directories.get(directory)
+        if progress is None:
+            self._directories.put(directory, progress := ListingProgress())
+        return progress
 
     def add(self, directory: int, page: pb.Response, is_known: Callable[[int], object]) -> None:
         """Keep the directory's next page, except for files that are known already."""
@@ -74,7 +74,7 @@ class Lookahead:
                         self._bytes -= len(files[ino][1]) + _FILE_BYTES
                     files[ino] = entry.attr, chunk
                     self._bytes += len(chunk) + _FILE_BYTES
-            # One without attributes is leased to another mount, and a listing would recall that lease.
+            # A subdirectory without attributes is leased to another mount, and listing it would recall that lease.
             elif entry.type == DIRECTORY_TYPE and entry.attr and len(progress.subdirectories) < _SUBDIRECTORIES_MAX:
                 progress.subdirectories.append(entry.ino)
 
@@ -83,12 +83,12 @@ class Lookahead:
         self._looked_up.put(ino, (response.attr, response.first_chunk))
 
     def peek(self, attr: Attr) -> bytes | None:
-        """The DirEntry.first_chunk of a file with these current attributes."""
-        found = self._files.get(attr.ino)
-        return found[1] if found is not None and found[0] == attr.raw else None
+        """Return the file's DirEntry.first_chunk, if it is cached and matches the current attributes `attr`."""
+        entry = self._files.get(attr.ino)
+        return entry[1] if entry is not None and entry[0] == attr.raw else None
 
     def take(self, attr: Attr) -> tuple[bytes | None, bool]:
-        """Remove and return a file's chunk for its first read, and whether only a listing has brought it."""
+        """Remove a file's chunk for its first read. Return the chunk or None, and whether it came only from a listing."""
         listed, looked_up = self._files.pop(attr.ino, None), self._looked_up.pop(attr.ino, None)
         if listed is not None:
             self._bytes -= len(listed[1]) + _FILE_BYTES

@@ -30,17 +30,17 @@ class NameFilter:
         bits, mask = self._layers[-1]
         first = hash(name)
         step = (first >> 32) | 1
-        for at in (first, first + step, first + 2 * step, first + 3 * step):
-            at &= mask
-            bits[at >> 3] |= 1 << (at & 7)
+        for position in (first, first + step, first + 2 * step, first + 3 * step):
+            position &= mask
+            bits[position >> 3] |= 1 << (position & 7)
 
     def __contains__(self, name: bytes) -> bool:
         first = hash(name)
         step = (first >> 32) | 1
         for bits, mask in self._layers:
-            for at in (first, first + step, first + 2 * step, first + 3 * step):
-                at &= mask
-                if not bits[at >> 3] >> (at & 7) & 1:
+            for position in (first, first + step, first + 2 * step, first + 3 * step):
+                position &= mask
+                if not bits[position >> 3] >> (position & 7) & 1:
                     break
             else:
                 return True

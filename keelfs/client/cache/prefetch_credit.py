@@ -6,7 +6,7 @@ A *use* is the first lookup or the first read of a file. It is a *hit* if prefet
   So a node that reads its few shards of a checkpoint does not list those of all other nodes.
 - The free page is small, unless programs have used more entries in each of the last directories, as in a walk over a tree.
 - All directories draw on one reserve, which fits into the caches. Each hit refills it a little. So a shuffled epoch over a
-  larger data set fills the caches once, instead of replacing entries that nobody has used yet.
+  larger data set fills the caches once, instead of replacing entries that have not been used yet.
 - Only reads pay for the files' first chunks (lookahead.py). A program that only lists gets none.
 """
 
@@ -32,7 +32,7 @@ PAUSE_S: Final = 10.0
 _REFILL_PER_MISS: Final = 1 / 8  # without it, an empty reserve could never cause another hit
 _CHUNKS_SAVED_MAX: Final = 8192
 _IN_ORDER: Final = 4  # misses in a row that show a reader who follows the listing
-_STEP_MAX: Final = 8  # in cookies, between such misses
+_STEP_MAX: Final = 8  # the largest distance between two such misses, in cookies
 
 
 @dataclass(slots=True)
@@ -44,7 +44,7 @@ class DirectoryCredit:
     hits: int = 0
     is_read: bool = False  # a program has read one of its files
     misses: int = 0  # since another mount last changed the directory
-    position: int = 0  # the cookie after which a reader in order will miss next
+    position: int = 0  # the cookie after which a sequential reader will miss next
     in_order: int = 0
 
 
@@ -68,8 +68,10 @@ class PrefetchCredit:
         self._reserve.earn(REFILL_PER_HIT if is_hit else _REFILL_PER_MISS)
 
     def next_page(self, directory: DirectoryCredit) -> int:
-        """Return the size of the next page, or 0 if it is not paid for. There are few sizes, so that mounts ask for the same
-        pages, which the servers cache."""
+        """Return the size of the next page, or 0 if the credit does not cover it.
+
+        Only a few sizes are used, so that mounts request identical pages, which the servers cache.
+        """
         if not self._reserve:
             return 0
         if not directory.spent:
@@ -91,12 +93,16 @@ class PrefetchCredit:
         return directory.misses > 2 * UNPAID_MISSES
 
     def page_after(self, directory: DirectoryCredit, cookie: int) -> int:
-        """Note where a lookup has missed. Returns how many of the following entries to fetch: none unless the reader follows
-        the listing, and more for each page that it has read to its end. So these pages need no reserve."""
+        """Record the cookie at which a lookup has missed, and return how many of the following entries to prefetch.
+
+        The result is 0 unless the program follows the order of the listing, and grows with each page that it has consumed.
+        Therefore these pages need not draw on the reserve.
+        """
         step = cookie - directory.position
-        if -self._page_max < step <= 0:  # a page or another thread has overtaken it
+        if -self._page_max < step <= 0:  # a prefetched page or another thread is already past this cookie
             return 0
-        directory.position, directory.in_order = cookie, directory.in_order + 1 if 0 < step <= _STEP_MAX else 0
+        directory.position = cookie
+        directory.in_order = directory.in_order + 1 if 0 < step <= _STEP_MAX else 0
         pages = directory.in_order - _IN_ORDER + 1
         return self._page_of(FIRST_PAGE * pages**2) if pages > 0 else 0
 
@@ -118,5 +124,5 @@ class PrefetchCredit:
         self._chunks.earn(CHUNKS_PER_READ)
 
     def spend_chunks(self, entries: int) -> None:
-        """Pay for an answer with the chunks of so many entries."""
+        """Pay for an answer that carried the chunks of `entries` entries."""
         self._chunks.spend(entries + REQUEST_ENTRIES)

@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 K = TypeVar("K")
 
-#: Number of marks kept. With one more, all requests under way count as overtaken.
+#: The limit of marks. When it is exceeded, all in-flight requests count as overtaken.
 MARKS_MAX: Final = 4096
 
 
@@ -45,6 +45,6 @@ class Overtakes(Generic[K]):
         return tick < self._floor
 
     def quiet(self) -> None:
-        """Drop the marks, when no requests are under way."""
+        """Drop the marks. Call this only when no request is in flight."""
         if self._marked:
             self._marked = {}

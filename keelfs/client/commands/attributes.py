@@ -8,8 +8,8 @@
     get PREFIX + CHANNEL.get.N.OFFSET       a piece of its CommandReply; the last one is short. EAGAIN: ask again
     get PREFIX + CHANNEL.close
 
-Requests travel in names, because a read-only mount takes no values. Every call may be repeated, as Python does for a long
-value.
+Requests are encoded in attribute names, because a read-only mount refuses setxattr. Every call may be repeated, because Python
+retries getxattr when a value is long.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ class ChannelCall(NamedTuple):
     @classmethod
     def decode(cls, name: bytes) -> ChannelCall:
         """Parse a name. Raises FsError (EINVAL)."""
-        if (found := _NAME.fullmatch(name)) is None:
+        if (match := _NAME.fullmatch(name)) is None:
             raise FsError(errno.EINVAL)
         try:
-            data = base64.b64decode(found[5] or b"", validate=True)
+            data = base64.b64decode(match[5] or b"", validate=True)
         except ValueError as error:
             raise FsError(errno.EINVAL) from error
-        return cls(found[1].decode(), found[2].decode(), int(found[3] or 0), int(found[4] or 0), data)
+        return cls(match[1].decode(), match[2].decode(), int(match[3] or 0), int(match[4] or 0), data)

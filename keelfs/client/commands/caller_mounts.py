@@ -1,7 +1,8 @@
 """Checks that no other mount hides a part of a command's directory from its caller, or makes that part read-only.
 
-FUSE does not say through which mount a request came, and chroot removes mounts from a process's table. So the table must have
-a mount that shows the directory. It then also has the mounts below that one (docs/internals/user-commands.md).
+FUSE does not report through which mount a request came, and chroot hides mounts from a process's mount table. So the check
+requires a mount in that table that shows the directory. The table then also lists all mounts below it
+(docs/internals/user-commands.md).
 """
 
 from __future__ import annotations
@@ -31,15 +32,16 @@ from keelfs.core.naming import DOTS
 from keelfs.protos import meta_pb2 as pb
 
 TABLE_BYTES_MAX: Final = 4 << 20
-#: The kernel writes the table line by line, so a reading can miss a mount that the caller moves meanwhile. All must agree.
+#: The kernel generates the table line by line, so one read can miss a mount that the caller moves meanwhile. The table is
+#: therefore read this many times, and all results must agree.
 _READINGS: Final = 16
-#: The table shows a rename only when the renaming process has run again, after our answer.
+#: How long a rename may take to appear in the table. It appears only when the renaming process runs again after our answer.
 _RENAME_SHOWN_S: Final = 10.0
 _ENTRIES_MAX: Final = 4096
 
 
 class InnerMount(NamedTuple):
-    """A mount on a file or directory of ours. A *place* is a path from the FUSE mount's root, with "/" at both ends."""
+    """Another mount inside this FUSE mount. A *place* is a path from the FUSE mount's root, with "/" at both ends."""
 
     place: str
     path: str  # as the caller names it
@@ -48,35 +50,43 @@ class InnerMount(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CallerMounts:
-    """The places at which a caller's mounts start, and the mounts inside them. `held`: the inode of its descriptor, or 0."""
+    """A caller's view of this FUSE mount.
+
+    `roots` are the places at which the caller's mounts of it start, and `inner` the mounts inside those. `held` is the inode
+    that the caller's descriptor refers to, or 0 if that is unknown.
+    """
 
     roots: frozenset[str] = frozenset()
     inner: frozenset[InnerMount] = frozenset()
     held: int = 0
 
     def read_only_part(self, place: str, ino: int) -> str:
-        """The path of a mount that forbids changes in a directory, or "". Raises ClientError unless all of it is shown."""
+        """Return the path of a read-only mount that overlaps the directory, or "" if there is none.
+
+        Raises ClientError unless the caller can see the whole directory.
+        """
         if not place.startswith(tuple(self.roots)) or (self.held not in (0, ino) and place != "/"):
-            why = "the mount cannot verify which mounts you have at this directory"
-            raise _refusal(f"{why}; repeat the command, outside any chroot or user namespace")
-        found = sorted(one for one in self.inner if one.place.startswith(place) or place.startswith(one.place))
-        for one in found:
-            if one.hides:
-                raise _refusal(f"another mount hides the files at {one.path}; name a directory that has no mount below it")
-        return found[0].path if found else ""
+            reason = "the mount cannot verify which mounts you have at this directory"
+            raise _refusal(f"{reason}; repeat the command, outside any chroot or user namespace")
+        overlapping = sorted(mount for mount in self.inner if mount.place.startswith(place) or place.startswith(mount.place))
+        for mount in overlapping:
+            if mount.hides:
+                raise _refusal(f"another mount hides the files at {mount.path}; name a directory that has no mount below it")
+        return overlapping[0].path if overlapping else ""
 
 
 @dataclass(slots=True)
 class MountedTree:
-    """What the volumes of one FUSE mount know of that mount, which fills this in as it starts."""
+    """The state that all volumes of one FUSE mount share for commands. The mount fills it in at startup."""
 
     volumes: AttachedVolumes | None = None
     device: str | None = None  # before Linux 6.16, only the process that has mounted knows it
-    is_passed: bool = False  # another program has mounted, perhaps in another process namespace
+    is_passed: bool = False  # the descriptor was mounted by another program, perhaps in another PID namespace
     renames: RenameTracker = field(default_factory=RenameTracker)
-    inspected_users: set[int] = field(default_factory=set)  # whose tables are being read
+    inspected_users: set[int] = field(default_factory=set)  # the users whose mount tables are being read
     listing_turns: asyncio.Lock = field(default_factory=asyncio.Lock)  # see UserSession
-    #: For reading tables. All users share it, because one with subordinate IDs can pose as thousands.
+    #: Limits the CPU time for reading mount tables. All users share it, because a user with subordinate IDs can pose as
+    #: thousands.
     _cpu: CpuShare = field(default_factory=lambda: CpuShare(0.2))
 
     def cannot_see(self, caller: Caller) -> bool:
@@ -84,94 +94,103 @@ class MountedTree:
         return not permission.is_numbered(caller.pid) or (self.is_passed and not permission.is_identified(caller))
 
     async def require_at(self, place: bytes, mount: MetaClient, top: int) -> int:
-        """Raise ClientError unless a place is the directory `top` of this volume. Returns the kernel's number for it."""
+        """Check that `place` resolves to the directory `top` of the volume of `mount`, or raise ClientError.
+
+        Returns the inode number under which the kernel knows that directory.
+        """
         names = place.split(b"/")[1:-1]
         is_plain = len(place) <= SUBDIR_MAX and place == b"/".join([b"", *names, b""]) and {b"", *DOTS}.isdisjoint(names)
         if self.volumes is not None and is_plain:
             with contextlib.suppress(FsError):  # one error for every wrong place, so that the caller learns no names
                 client = self.volumes.clients()[0]
-                shown = ino = client.meta.root
+                kernel_ino = ino = client.meta.root
                 for name in names:
-                    shown = ino = await _child_of(client.meta, ino, name)
+                    kernel_ino = ino = await _child_of(client.meta, ino, name)
                     if ino in self.volumes.junctions:
                         _, client, ino = await self.volumes.reach(ino)
                 if client.meta is mount and ino == top:
-                    return shown
+                    return kernel_ino
         raise _refusal("the directory was moved or removed, or the grant does not reach it; check it, or mount it again")
 
     async def ways_to(self, mounts: CallerMounts, place: bytes, read_s: float) -> EntryNames:
-        """The entries that lead to the inner mounts. Renaming one could bring a mount into the directory at `place`.
-        Raises ClientError if that may have happened since the table was read, and FsError."""
+        """Return the directory entries on the paths to the inner mounts. Renaming one could move a mount into `place`.
+
+        Raises ClientError if that may have happened since the table was read at `read_s`. Lookups can raise FsError.
+        """
         assert self.volumes is not None
-        if sum(one.place.count("/") for one in mounts.inner) > _ENTRIES_MAX:
+        if sum(mount.place.count("/") for mount in mounts.inner) > _ENTRIES_MAX:
             raise _refusal("too many other mounts are inside this one; unmount some")
-        found: dict[tuple[int, bytes], int] = {}
-        for one in mounts.inner:
+        children: dict[tuple[int, bytes], int] = {}
+        for mount in mounts.inner:
             client = self.volumes.clients()[0]
-            ino, way = client.meta.root, b"/"
-            with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EACCES):  # nobody renames anything there through this mount
-                for name in os.fsencode(one.place).split(b"/")[1:-1]:
-                    if not found.setdefault((ino, name), 0):
-                        found[ino, name] = await _child_of(client.meta, ino, name)
-                    ino, way = found[ino, name], way + name + b"/"
+            ino, prefix = client.meta.root, b"/"
+            with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EACCES):  # nothing there can be renamed through this mount
+                for name in os.fsencode(mount.place).split(b"/")[1:-1]:
+                    if not children.setdefault((ino, name), 0):
+                        children[ino, name] = await _child_of(client.meta, ino, name)
+                    ino, prefix = children[ino, name], prefix + name + b"/"
                     if ino in self.volumes.junctions:
-                        if not place.startswith(way):  # no rename leaves a volume
+                        if not place.startswith(prefix):  # a rename cannot cross volumes
                             break
                         _, client, ino = await self.volumes.reach(ino)
-        if self.renames.may_have_moved(entries := set(found), read_s - _RENAME_SHOWN_S):
+        if self.renames.may_have_moved(entries := set(children), read_s - _RENAME_SHOWN_S):
             raise _refusal("a directory that holds another mount has just been renamed; wait 15 s, and repeat the command")
         return entries
 
     def mounts_of(self, pid: int, fd: int) -> CallerMounts:
         """Read the mounts of a process that waits for our answer, and has the directory open as `fd`. Blocking."""
         with contextlib.suppress(OSError), self._cpu.working() as pause:
-            held = descriptor_facts(pid, fd) if self.device else {}
-            if "ino" not in held and not _has_fixed_mounts(pid):
+            fdinfo = descriptor_facts(pid, fd) if self.device else {}
+            if "ino" not in fdinfo and not _has_fixed_mounts(pid):
                 return CallerMounts()
-            found = self._selected(first := _table_of(pid), held)
-            for _ in range(_READINGS - 1 if found.roots else 0):
+            first_table = _table_of(pid)
+            mounts = self._parse_table(first_table, fdinfo)
+            for _ in range(_READINGS - 1 if mounts.roots else 0):
                 pause()
-                if (table := _table_of(pid)) != first and self._selected(table, held) != found:
+                if (table := _table_of(pid)) != first_table and self._parse_table(table, fdinfo) != mounts:
                     return CallerMounts()
-            return found
+            return mounts
         return CallerMounts()
 
-    def _selected(self, raw: bytes, held: dict[str, str]) -> CallerMounts:
-        """What a table says of the descriptor's mount; if that is unknown, of all that may be ours."""
-        table, inner = list(parse_mounts(table_lines(raw))), set[InnerMount]()
-        own = [one for one in table if self._may_be(one)]
-        if "ino" in held:
-            own = [one for one in own if one.number == held["mnt_id"]]
-            inner = {InnerMount(_closed(one.root), one.path, hides=False) for one in own if one.read_only}
-        roots = frozenset(_closed(one.root) for one in own)
+    def _parse_table(self, raw: bytes, fdinfo: dict[str, str]) -> CallerMounts:
+        """Extract the descriptor's mount and its inner mounts from a table. If it is unknown, use every mount that
+        may be ours.
+        """
+        table = list(parse_mounts(table_lines(raw)))
+        inner = set[InnerMount]()
+        own_mounts = [mount for mount in table if self._may_be_ours(mount)]
+        if "ino" in fdinfo:
+            own_mounts = [mount for mount in own_mounts if mount.number == fdinfo["mnt_id"]]
+            inner = {InnerMount(_with_slash(mount.root), mount.path, hides=False) for mount in own_mounts if mount.read_only}
+        roots = frozenset(_with_slash(mount.root) for mount in own_mounts)
         children = defaultdict[str, list[MountedAt]](list)
-        for one in table:
-            children[one.parent].append(one)
-        room = TABLE_BYTES_MAX  # each place repeats the root of its outer mount, which can have any length
-        while own:
-            outer = own.pop()
-            for one in children.pop(outer.number, ()):
-                if not _closed(one.path).startswith(_closed(outer.path)):  # it was moved between the two lines
+        for mount in table:
+            children[mount.parent].append(mount)
+        remaining_bytes = TABLE_BYTES_MAX  # each place repeats the root of its outer mount, which can have any length
+        while own_mounts:
+            outer = own_mounts.pop()
+            for mount in children.pop(outer.number, ()):
+                if not _with_slash(mount.path).startswith(_with_slash(outer.path)):  # moved while the table was read
                     return CallerMounts()
-                place = _closed(outer.root) + _closed(one.path).removeprefix(_closed(outer.path))
-                if (room := room - len(place)) < 0:
+                place = _with_slash(outer.root) + _with_slash(mount.path).removeprefix(_with_slash(outer.path))
+                if (remaining_bytes := remaining_bytes - len(place)) < 0:
                     return CallerMounts()
-                hides = (one.device, _closed(one.root)) != (outer.device, place)
-                if hides or one.read_only:
-                    inner.add(InnerMount(place, one.path, hides))
+                hides = (mount.device, _with_slash(mount.root)) != (outer.device, place)
+                if hides or mount.read_only:
+                    inner.add(InnerMount(place, mount.path, hides))
                 if not hides:
-                    own.append(one)
-        return CallerMounts(roots, frozenset(inner), int(held.get("ino", 0)))
+                    own_mounts.append(mount)
+        return CallerMounts(roots, frozenset(inner), int(fdinfo.get("ino", 0)))
 
-    def _may_be(self, one: MountedAt) -> bool:
+    def _may_be_ours(self, mount: MountedAt) -> bool:
         if self.device:
-            return one.device == self.device
-        if one.fstype == FS_TYPE and self.volumes is not None:
+            return mount.device == self.device
+        if mount.fstype == FS_TYPE and self.volumes is not None:
             with contextlib.suppress(ClientError):
-                url, own = VolumeUrl.parse(one.source), self.volumes.clients()[0].meta.url
-                return (url.volume, url.subdir) == (own.volume, own.subdir)
+                url, own_url = VolumeUrl.parse(mount.source), self.volumes.clients()[0].meta.url
+                return (url.volume, url.subdir) == (own_url.volume, own_url.subdir)
             return True  # a sidecar's mount has no URL
-        return self.is_passed and one.fstype == "fuse"
+        return self.is_passed and mount.fstype == "fuse"
 
 
 async def _child_of(meta: MetaClient, parent: int, name: bytes) -> int:
@@ -179,7 +198,7 @@ async def _child_of(meta: MetaClient, parent: int, name: bytes) -> int:
 
 
 def descriptor_facts(pid: int | str, fd: int) -> dict[str, str]:
-    """The first fields of proc_pid_fdinfo(5); none without the right to trace the process. Raises OSError."""
+    """Return the first fields of proc_pid_fdinfo(5), or {} without permission to trace the process. Raises OSError."""
     with contextlib.suppress(PermissionError), open(f"/proc/{pid}/fdinfo/{fd}", errors="replace") as file:
         lines = [line.partition(":") for line in file.read(1024).split("\n")]
         return {name: value.strip() for name, _, value in reversed(lines)}  # later lines may hold the caller's own text
@@ -187,8 +206,11 @@ def descriptor_facts(pid: int | str, fd: int) -> dict[str, str]:
 
 
 def _has_fixed_mounts(pid: int) -> bool:
-    """Whether a table counts without a descriptor. In a user namespace of its own, a process can forge one. The user who runs
-    this mount gains nothing by that, because it has the mount's credentials."""
+    """Return whether a process's mount table can be trusted without checking a descriptor.
+
+    A process in its own user namespace can forge its table. The user who runs this mount is trusted anyway, because that user
+    already has the mount's credentials.
+    """
     ids = permission.ids_of(pid)
     return id_ranges(pid, "uid_map") == id_ranges("self", "uid_map") or (ids is not None and ids[0] == os.geteuid())
 
@@ -200,9 +222,9 @@ def _table_of(pid: int) -> bytes:
     return raw if len(raw) < TABLE_BYTES_MAX else b""
 
 
-def _closed(path: str) -> str:
+def _with_slash(path: str) -> str:
     return path.rstrip("/") + "/"
 
 
-def _refusal(why: str) -> ClientError:
-    return ClientError(f"cannot run the command: {why}", exit_code=ExitCode.DENIED)
+def _refusal(reason: str) -> ClientError:
+    return ClientError(f"cannot run the command: {reason}", exit_code=ExitCode.DENIED)

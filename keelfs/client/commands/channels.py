@@ -1,7 +1,7 @@
 """Answers the virtual attributes of attributes.py. Each running command has a *channel*, and each channel a session.
 
 The mount identifies the user when the channel opens, while the caller is blocked in the kernel and cannot change its IDs.
-A channel ends when its command closes it or falls silent. It does not outlast a takeover; its command then fails, and says so.
+A channel ends when its command closes it or stops polling. It does not survive a takeover; its command then reports an error.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ from keelfs.protos import meta_pb2 as pb
 
 CHANNELS_MAX: Final = 128
 USER_CHANNELS_MAX: Final = 16
-#: For all subordinate IDs of one user. They may also be the real users of many containers.
+#: The limit for all subordinate IDs of one user together. It is generous, because they may be the users of many containers.
 _SUBORDINATE_CHANNELS_MAX: Final = CHANNELS_MAX // 2
 _SUBUID: Final = Path("/etc/subuid")
 IDLE_S: Final = 20.0
-REQUESTS_MAX: Final = 4  # of a channel, whose replies have not been read
-REQUEST_BYTES_MAX: Final = 68 << 10  # an extended attribute fits
-#: A call waits only so long for a reply, because the kernel lets no signal interrupt it.
+REQUESTS_MAX: Final = 4  # per channel, counting the requests whose replies have not been read
+REQUEST_BYTES_MAX: Final = 68 << 10  # large enough for an extended attribute
+#: How long one call waits for a reply. It is short, because the kernel lets no signal interrupt the call.
 _WAIT_S: Final = 0.25
 
 
@@ -59,7 +59,7 @@ class _Exchange:
 
 
 class _Channel:
-    """A channel at the directory `top`. `uid`: its owner as the kernel names it. `user`: that user in the volume."""
+    """A channel at the directory `top`. `uid` is its owner as the kernel reports it, and `user` the same user in the volume."""
 
     def __init__(self, mount: MetaClient, tree: MountedTree, uid: int, top: int, user: pb.Cred) -> None:
         self.uid: Final = uid
@@ -72,7 +72,7 @@ class _Channel:
         self._user = user
         self._read_only_part = ""
         self._began_s = time.monotonic()
-        self._ways: EntryNames = set()  # to the caller's other mounts
+        self._entries_to_mounts: EntryNames = set()  # the entries on the paths to the caller's other mounts
         self._closed = asyncio.Event()
         tree.renames.begins.subscribe(self._before_rename)
         self._session: UserSession | None = None
@@ -101,7 +101,7 @@ class _Channel:
 
     def _before_rename(self, entries: EntryNames) -> Awaitable[object] | None:
         """End the session before a rename moves one of the caller's other mounts, perhaps into the session's directory."""
-        if self._ways.isdisjoint(entries):
+        if self._entries_to_mounts.isdisjoint(entries):
             return None
         self.ended.set()
         return self._closed.wait()
@@ -112,9 +112,9 @@ class _Channel:
         self._tasks.cancel()
 
     def put(self, call: ChannelCall) -> None:
-        """Take a piece of a request. Raises FsError."""
+        """Store a piece of a request. Raises FsError."""
         if call.number not in self._exchanges:
-            self._exchanges = {number: one for number, one in self._exchanges.items() if not one.is_read}
+            self._exchanges = {number: exchange for number, exchange in self._exchanges.items() if not exchange.is_read}
             if len(self._exchanges) >= REQUESTS_MAX:
                 raise FsError(errno.EBUSY)
         request = self._exchanges.setdefault(call.number, _Exchange()).request
@@ -123,7 +123,7 @@ class _Channel:
         request[call.offset :] = call.data
 
     async def get(self, call: ChannelCall) -> bytes:
-        """A piece of a reply. Raises FsError."""
+        """Return a piece of a reply. The first call executes the request. Raises FsError."""
         if self.ended.is_set() or (exchange := self._exchanges.get(call.number)) is None:
             raise FsError(attributes.NO_CHANNEL)
         self._idle.reset(IDLE_S)
@@ -149,20 +149,20 @@ class _Channel:
             reply = _failure(error.errno, str(error), error.exit_code)
         return reply.SerializeToString()
 
-    async def _execute(self, asked: command_pb2.CommandRequest) -> command_pb2.CommandReply:
+    async def _execute(self, command: command_pb2.CommandRequest) -> command_pb2.CommandReply:
         async with self._opening:
             if self._session is None:
                 if self._has_tried:  # each attempt may cost a long check and a connection
                     raise FsError(errno.EINVAL, "this channel's session could not be opened; open another channel")
                 self._has_tried = True
-                if self.mounts is not None and not self._mount.attachment.snapshot:  # which UserSession refuses
-                    ino = await self._tree.require_at(asked.open.place, self._mount, self.top)
-                    self._read_only_part = self.mounts.read_only_part(os.fsdecode(asked.open.place), ino)
-                    self._ways = await self._tree.ways_to(self.mounts, asked.open.place, self._began_s)
+                if self.mounts is not None and not self._mount.attachment.snapshot:  # UserSession.open refuses snapshots
+                    ino = await self._tree.require_at(command.open.place, self._mount, self.top)
+                    self._read_only_part = self.mounts.read_only_part(os.fsdecode(command.open.place), ino)
+                    self._entries_to_mounts = await self._tree.ways_to(self.mounts, command.open.place, self._began_s)
                 mode = Mode.READ_ONLY if self._read_only_part else self.mode
-                self._session = await UserSession.open(self._mount, self._user, self.top, mode, asked.open)
+                self._session = await UserSession.open(self._mount, self._user, self.top, mode, command.open)
                 return self._session.described()
-        return command_pb2.CommandReply(response=await self._session.relay(asked.request, self._tree.listing_turns))
+        return command_pb2.CommandReply(response=await self._session.relay(command.request, self._tree.listing_turns))
 
 
 def _failure(number: int, detail: str, exit_code: int = ExitCode.OK) -> command_pb2.CommandReply:
@@ -191,8 +191,10 @@ class CommandChannels:
         if name == attributes.URL:
             return str(self._mount.url).encode()
         if name == attributes.UNREACHABLE:
-            sessions = [self._mount] if self._tree.volumes is None else [one.meta for one in self._tree.volumes.clients()]
-            return " ".join(one.url.volume for one in sessions if not one.connected and one.sender.error is None).encode()
+            sessions = [self._mount] if self._tree.volumes is None else [client.meta for client in self._tree.volumes.clients()]
+            return " ".join(
+                session.url.volume for session in sessions if not session.connected and session.sender.error is None
+            ).encode()
         call = ChannelCall.decode(name)
         if call.verb == "open" and call.channel not in self._channels:
             return self._open(call.channel, ino, caller, call.offset)
@@ -221,8 +223,12 @@ class CommandChannels:
     async def _open(self, name: str, ino: int, caller: Caller, fd: int) -> bytes:
         if name in self._channels:  # another call was faster
             raise FsError(attributes.NO_CHANNEL)
-        own = sum(one.uid == caller.uid for one in self._channels.values())
-        if own >= USER_CHANNELS_MAX or len(self._channels) >= CHANNELS_MAX or caller.uid in self._tree.inspected_users:
+        user_channels = sum(other.uid == caller.uid for other in self._channels.values())
+        if (
+            user_channels >= USER_CHANNELS_MAX
+            or len(self._channels) >= CHANNELS_MAX
+            or caller.uid in self._tree.inspected_users
+        ):
             raise FsError(attributes.TOO_MANY)  # the command tries again
         owner = subordinate_owner(caller.uid, _SUBUID)
         if owner and sum(channel.subordinate_of == owner for channel in self._channels.values()) >= _SUBORDINATE_CHANNELS_MAX:
@@ -235,7 +241,8 @@ class CommandChannels:
             if self._squash.maps_all and self._tree.cannot_see(caller):
                 channel.mounts = None
             else:
-                with contextlib.closing(Workers("mounts", 1)) as thread:  # others must not wait for all of a long table
+                # Use a new thread, so that other commands do not queue behind a long table.
+                with contextlib.closing(Workers("mounts", 1)) as thread:
                     channel.mounts = await thread.run(lambda: self._tree.mounts_of(caller.pid, fd))
         finally:  # only now can the channel end, so the limits on channels also bound these threads
             self._tree.inspected_users.remove(caller.uid)
@@ -243,7 +250,10 @@ class CommandChannels:
         return b""
 
     def _user_of(self, caller: Caller) -> pb.Cred:
-        """The user as whom a process acts in the volume. Raises FsError if it could get more that way than by system calls."""
+        """Return the credentials with which a process acts in the volume.
+
+        Raises FsError if they could give it more rights than its own system calls have.
+        """
         if not self._squash.maps_all and not permission.is_identified(caller):
             raise FsError(attributes.UNKNOWN_CALLER)
         if self._squash.maps(caller):

@@ -2,9 +2,9 @@
 
 The servers confine the session to the user and to one directory, as they confine a tenant. This module adds the two rules that
 they do not apply to tenants (invariant A7):
- - Only the requests that commands need pass, and always with the user's own IDs.
- - The number of an inode or a snapshot counts only if the user could know a path to it. A directory of mode 711 protects files
-   by their names alone.
+ - Only the requests that commands need are relayed, and always with the user's own IDs.
+ - The number of an inode or a snapshot is accepted only if the user could know a path to it. This matters because a directory
+   of mode 711 protects its files only by keeping their names secret.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from keelfs.core.operations import CHANGES, REQUESTS
 from keelfs.protos import command_pb2
 from keelfs.protos import meta_pb2 as pb
 
-#: The requests that pass, with the fields that they keep.
+#: The requests that are relayed, each with its permitted fields.
 _FIELDS: Final = {
     "admin_call": "method request",
     "getattr": "ino",
@@ -87,38 +87,40 @@ class UserSession:
     def __init__(self, meta: MetaClient, user: pb.Cred) -> None:
         self._meta = meta
         self._user = user
-        self._known = _RecentNumbers()  # inodes to which the user knows a path
-        self._snapshots = _RecentNumbers()  # that it has listed
+        self._known_inodes = _RecentNumbers()  # inodes to which the user knows a path
+        self._snapshots = _RecentNumbers()  # snapshots that the user has listed
         self._last_change = pb.Request()
 
     @classmethod
-    async def open(cls, mount: MetaClient, user: pb.Cred, top: int, mode: Mode, asked: command_pb2.OpenSession) -> UserSession:
+    async def open(
+        cls, mount: MetaClient, user: pb.Cred, top: int, mode: Mode, request: command_pb2.OpenSession
+    ) -> UserSession:
         """Open a session below the directory `top`, which the kernel has let the user reach. Raises ClientError."""
         if mount.attachment.snapshot:
             raise ClientError(
                 "this is a mount of a snapshot; name a path on a mount of the live files", exit_code=ExitCode.USAGE
             )
-        if max(len(asked.top), len(asked.path)) > SUBDIR_MAX or b".." in asked.path.split(b"/"):
+        if max(len(request.top), len(request.path)) > SUBDIR_MAX or b".." in request.path.split(b"/"):
             raise ClientError("the path is too long, or contains `..`; name another one", exit_code=ExitCode.USAGE)
-        limit = Grant("user", Role.MOUNT, mount.url.volume, asked.top, mode, snapshots=True)
+        limit = Grant("user", Role.MOUNT, mount.url.volume, request.top, mode, snapshots=True)
         if user.uid and not mount.terms.squash:
             limit = replace(limit, users=(user.uid,), groups=(user.gid, *user.groups), squash=True)
         delegation = pb.Delegation(mounted=mount.url.subdir, limit_json=grants.encode(limit), top=top)
-        return cls(await mount.connect_for_user(user.uid, asked.path, delegation), user)
+        return cls(await mount.connect_for_user(user.uid, request.path, delegation), user)
 
     async def close(self) -> None:
         await self._meta.close()
 
     def described(self) -> command_pb2.CommandReply:
-        """The reply to OpenSession. It has the user's IDs in the volume, which may differ from those in a container."""
+        """Build the reply to OpenSession. It has the user's IDs in the volume, which may differ from those in a container."""
         terms, user = self._meta.terms, self._user
         users, groups = (terms.users, terms.groups) if terms.squash else ((user.uid,), (user.gid, *user.groups))
-        told = {"users": users, "groups": groups, "squash": True}
-        return command_pb2.CommandReply(root=self._meta.root, terms_json=json.dumps(told))
+        user_terms = {"users": users, "groups": groups, "squash": True}
+        return command_pb2.CommandReply(root=self._meta.root, terms_json=json.dumps(user_terms))
 
-    async def relay(self, asked: pb.Request, turns: asyncio.Lock) -> pb.Response:
-        """Check a request, and return the servers' answer. `turns`: one lock for all sessions. Raises FsError."""
-        kind, request = self._rebuilt(asked)
+    async def relay(self, untrusted: pb.Request, turns: asyncio.Lock) -> pb.Response:
+        """Check and forward a request, and return the servers' answer. All sessions share the lock `turns`. Raises FsError."""
+        kind, request = self._sanitize(untrusted)
         for use in REQUESTS[kind].uses:
             await self._require_known(getattr(getattr(request, kind), use.field))
         if kind == "delete_snapshot" and request.delete_snapshot.number not in self._snapshots:
@@ -134,14 +136,14 @@ class UserSession:
         self._learn(response)
         return response
 
-    def _rebuilt(self, asked: pb.Request) -> tuple[str, pb.Request]:
-        """The kind of a request, and a copy that has only the permitted fields. Raises FsError."""
-        if (kind := asked.WhichOneof("op") or "") not in _FIELDS or asked.setattr.valid & ~_SETTABLE:
+    def _sanitize(self, untrusted: pb.Request) -> tuple[str, pb.Request]:
+        """Return the kind of a request, and a copy that has only the permitted fields. Raises FsError."""
+        if (kind := untrusted.WhichOneof("op") or "") not in _FIELDS or untrusted.setattr.valid & ~_SETTABLE:
             raise FsError(errno.EPERM, "a mount does not do this for its users; ask an administrator")
-        fields: dict[str, Any] = {name: getattr(getattr(asked, kind), name) for name in _FIELDS[kind].split()}
+        fields: dict[str, Any] = {name: getattr(getattr(untrusted, kind), name) for name in _FIELDS[kind].split()}
         if kind.endswith("xattr") and "name" in fields and not fields["name"].startswith(_XATTRS):
             raise FsError(errno.EPERM, "commands reach only the extended attributes `user.*` and the ACLs")
-        if hasattr(getattr(asked, kind), "cred"):
+        if hasattr(getattr(untrusted, kind), "cred"):
             fields["cred"] = self._user
         if kind == "clone_progress":
             fields["seq"] = self._last_change.seq
@@ -150,22 +152,22 @@ class UserSession:
 
     def _learn(self, response: pb.Response) -> None:
         """Note the inodes and snapshots that an answer has shown. `_require_known` finds listed entries by their parents."""
-        shown = [Attr(response.attr).ino] if response.attr else []
-        shown += [one.ino for one in response.entries if one.attr and not Attr(one.attr).fields.parent]  # hard links
-        shown += [one.root for one in response.snapshots]
-        shown += [Attr(one.attr).fields.parent for one in response.removed_entries]
-        self._known.update(shown)
-        self._snapshots.update(one.number for one in response.snapshots)
+        inodes = [Attr(response.attr).ino] if response.attr else []
+        inodes += [entry.ino for entry in response.entries if entry.attr and not Attr(entry.attr).fields.parent]  # hard links
+        inodes += [snapshot.root for snapshot in response.snapshots]
+        inodes += [Attr(entry.attr).fields.parent for entry in response.removed_entries]
+        self._known_inodes.update(inodes)
+        self._snapshots.update(snapshot.number for snapshot in response.snapshots)
 
-    async def _require_known(self, wanted: int) -> None:
-        """Raise ENOENT unless the user could find the inode by listing directories, from one that it knows."""
-        ino, way = wanted, list[int]()
+    async def _require_known(self, target_ino: int) -> None:
+        """Raise ENOENT unless the user could find the inode by listing directories, starting from a known one."""
+        ino, visited = target_ino, list[int]()
         with ignoring(errno.ENOENT, errno.EACCES):
-            while ino and len(way) <= DEPTH_MAX:
-                if ino == self._meta.root or ino in self._known:
-                    self._known.update(way)
+            while ino and len(visited) <= DEPTH_MAX:
+                if ino == self._meta.root or ino in self._known_inodes:
+                    self._known_inodes.update(visited)
                     return
-                way.append(ino)
+                visited.append(ino)
                 ino = Attr((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr).fields.parent
                 await self._meta.read(pb.Request(access=pb.Access(ino=ino, mask=os.R_OK | os.X_OK, cred=self._user)))
-        raise FsError(errno.ENOENT, f"inode {wanted} is gone, or in a directory that you may not list")
+        raise FsError(errno.ENOENT, f"inode {target_ino} is gone, or in a directory that you may not list")

@@ -32,7 +32,7 @@ class ArchivedReads:
         self._count = 0
 
     def note(self, ino: int) -> None:
-        """Count a failed read of this file, and log it if that is due. The read does not wait for the search for a path."""
+        """Count a failed read of this file, and log it within the rate limit. The path is looked up in the background."""
         self._count += 1
         if self._clock.time() >= self._quiet_until_s:
             self._quiet_until_s = self._clock.time() + _WARN_EVERY_S

@@ -24,7 +24,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import COMPACTION, USER
-from keelfs.client.data.compaction import BY_ITSELF, SMALL_BYTES
+from keelfs.client.data.compaction import IN_BACKGROUND, SMALL_BYTES
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.objects.slices import CHUNK_BYTES, SliceToCommit
 
@@ -34,7 +34,8 @@ EXTENTS_PAUSED: Final = 16
 BYTES_NOW: Final = 64 << 20
 BYTES_CLOSED: Final = 4 << 20
 PAUSE_S: Final = 0.25
-#: A log is checked after about this many appends that are objects. Inline ones cost readers no request, so more may gather.
+#: A log file is checked after about this many appends that are stored as objects. Inline appends cost readers no request, so
+#: more of them may accumulate.
 _APPENDS: Final = 8
 _INLINE_APPENDS: Final = 256
 _INLINE_BYTES: Final = 64 << 10
@@ -73,7 +74,8 @@ class BackgroundCompaction:
         self._files: BoundedMap[int, _Written] = BoundedMap(FILES_MAX)  # in the order of first writing
         self._writing: dict[int, bool] = {}  # by inode: whether it was written since the last alarm
         self._alarm = Alarm(self._check_paused, clock)
-        self._forbidden: BoundedMap[int, None] = BoundedMap(FILES_MAX)  # inodes; each attempt would copy more in vain
+        # Inodes whose compaction got EPERM. Every further attempt would copy data in vain.
+        self._forbidden: BoundedMap[int, None] = BoundedMap(FILES_MAX)
         self._due: dict[tuple[int, int], None] = {}
         self._compactor: Compactor | None = None
         self._tasks = BackgroundTasks()
@@ -81,13 +83,16 @@ class BackgroundCompaction:
         self.gain = Gain()
 
     def written(self, attr: Attr, slices: Sequence[SliceToCommit], replaced_bytes: int, moved: bool) -> None:
-        """Count committed slices and the bytes that they replaced, and consider a compaction if there are many. `moved`: they
-        were appended at another position than they say."""
+        """Count committed slices and the bytes that they replaced, and consider a compaction if there are many.
+
+        `moved` means that the slices were appended at a different position than their fields give.
+        """
         first, last = slices[0], slices[-1]
         start = first.chunk * CHUNK_BYTES + first.pos
         if first.data and not (start or replaced_bytes or moved):
             return  # a small file: the most frequent case, with nothing to gain
-        ino, size, length = attr.ino, attr.fields.size, sum([new.length for new in slices])
+        ino, size = attr.ino, attr.fields.size
+        length = sum([new.length for new in slices])
         is_inline = all(0 < len(new.data) <= self._inline_bytes for new in slices)
         is_small_append = not replaced_bytes and length < SMALL_BYTES and (moved or start + length == size)
         if is_small_append and size > self._path.write_back_bytes(ino):
@@ -100,18 +105,18 @@ class BackgroundCompaction:
             self._files.put(ino, file := _Written())
         file.replaced_bytes += replaced_bytes
         extents = file.extents
-        for one in slices:
-            extents[one.chunk] = extents.get(one.chunk, 0) + (one.length < SMALL_BYTES)
+        for new in slices:
+            extents[new.chunk] = extents.get(new.chunk, 0) + (new.length < SMALL_BYTES)
         self._writing[ino] = True
         self._alarm.set(PAUSE_S)
         if extents[last.chunk] >= EXTENTS_NOW or file.replaced_bytes >= BYTES_NOW:
-            self._look(ino, file, EXTENTS_NOW, BYTES_NOW)
+            self._check(ino, file, EXTENTS_NOW, BYTES_NOW)
 
     def closed(self, ino: int) -> None:
         """Consider compacting a file that is no longer open on this mount."""
         file = self._files.get(ino)
         if file is not None:
-            self._look(ino, file, EXTENTS_NOW, BYTES_CLOSED)
+            self._check(ino, file, EXTENTS_NOW, BYTES_CLOSED)
 
     async def close(self) -> None:
         """Stop. The next chunk gets a moment to finish, because a cancelled compaction leaves objects for `keelfs gc`."""
@@ -123,7 +128,9 @@ class BackgroundCompaction:
         deadline.cancel()
 
     def _appended(self, ino: int, size: int, length: int, is_inline: bool) -> None:
-        """Queue a chunk if the file's last `length` bytes have reached a multiple of a power of two that suits their length."""
+        """Queue the chunk if this append has crossed a multiple of the check interval, a power of two that grows
+        with `length`.
+        """
         interval = max(_APPENDS * length, min(_INLINE_APPENDS * length, _INLINE_BYTES) if is_inline else 0)
         if size % (1 << (interval - 1).bit_length()) < length:
             self._queue(ino, (size - length) // CHUNK_BYTES)
@@ -134,17 +141,17 @@ class BackgroundCompaction:
             if was_written:
                 self._writing[ino] = False
             elif (file := self._files.get(ino)) is not None:
-                self._look(ino, file, EXTENTS_PAUSED, BYTES_NOW)
+                self._check(ino, file, EXTENTS_PAUSED, BYTES_NOW)
         if self._writing:
             self._alarm.set(PAUSE_S)
 
-    def _look(self, ino: int, file: _Written, extents: int, replaced_bytes: int) -> None:
+    def _check(self, ino: int, file: _Written, extents: int, replaced_bytes: int) -> None:
         """Queue chunks that may be worth compacting, and reset their counters."""
-        everything = file.replaced_bytes >= replaced_bytes
-        for chunk in [chunk for chunk, count in file.extents.items() if everything or count >= extents]:
+        all_chunks = file.replaced_bytes >= replaced_bytes
+        for chunk in [chunk for chunk, count in file.extents.items() if all_chunks or count >= extents]:
             del file.extents[chunk]
             self._queue(ino, chunk)
-        if everything:
+        if all_chunks:
             file.replaced_bytes = 0
         if not file.extents:
             del self._files[ino]
@@ -165,7 +172,7 @@ class BackgroundCompaction:
             del self._due[ino, chunk]
             await self._pace(0)
             try:
-                gain = await self._compactor.compact(ino, chunk, BY_ITSELF)
+                gain = await self._compactor.compact(ino, chunk, IN_BACKGROUND)
             except FsError as error:
                 _log.info("a chunk was not compacted", ino=ino, chunk=chunk, why=str(error))
                 if error.errno == errno.EPERM:

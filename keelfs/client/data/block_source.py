@@ -1,6 +1,6 @@
 """Reads blocks from memory, and fetches the missing parts from the tiers (blocks/tier.py). It returns only verified data.
 
-This module widens what a read lacks to a fetch; readahead.py decides what to fetch before it is read.
+This module decides how much to fetch for a miss; readahead.py decides what to fetch before it is read.
 Concurrent readers share a fetch. A missing object raises ObjectMissing, and an archived one gives ARCHIVED_ERRNO. All other
 errors of the store become EIO.
 """
@@ -39,14 +39,15 @@ _log = get_logger(__name__)
 
 
 @dataclass(slots=True, eq=False)
-class _Running:
+class _RunningFetch:
     fetch: Fetch
-    ended: asyncio.Future[Fragment | None] = field(init=False)  # shared; None if the reader that made the fetch was cancelled
+    # Shared by all readers. The result is None if the reader that ran the fetch was cancelled.
+    ended: asyncio.Future[Fragment | None] = field(init=False)
     is_on_disk: bool = False
 
 
 class BlockSource:
-    """Reads blocks. `disk`: the disk cache, if `tier` is it or leads to it. `background` owns tasks until `close`."""
+    """Reads blocks through `tier`. `disk` is the disk cache in that chain, if any. `background` owns tasks until `close`."""
 
     def __init__(
         self,
@@ -62,7 +63,7 @@ class BlockSource:
         self._memory = memory
         self._waits = waits or Waits()
         self._disk = disk
-        self._running: dict[BlockRef, list[_Running]] = {}
+        self._running: dict[BlockRef, list[_RunningFetch]] = {}
         self._ranged: BoundedMap[BlockRef, int] = BoundedMap(_RANGED_BLOCKS_MAX)
         self._may_prefetch = settings.prefetch
         self._packs = PackReads(prefetch=settings.prefetch)
@@ -91,9 +92,11 @@ class BlockSource:
     ) -> list[memoryview]:
         """Read `length` bytes at `start` of a block. Raises FsError or ObjectMissing.
 
-        `unit`: more of the block will be needed soon, so fetch aligned pieces of this size; 0 for a random read.
-        `packed`: the file's extent, if the block is a pack of small files. `place`: the first byte's inode and offset, which
-        entitle the client to the block; None for dirty data."""
+        - `packed` is the file's extent, if the block is a pack of small files.
+        - `place` is the first byte's inode and offset, which entitle the client to the block. It is None for dirty data.
+        - `unit` is 0 for a random read. Otherwise more of the block will be needed soon, and aligned pieces of this size are
+          fetched.
+        """
         parts, end = [], start + length
         try:
             while start < end:
@@ -108,7 +111,7 @@ class BlockSource:
         return parts
 
     def prefetch(self, ref: BlockRef, span: BlockSpan, place: FilePosition | None) -> None:
-        """Start to fetch what a stream will need, unless that is in memory or on its way. Reading it reports errors."""
+        """Start to fetch a span for a stream, unless it is in memory or in flight. Errors are reported by the later read."""
         start = span.start
         while self._may_prefetch and start < span.end:
             if (fragment := self._memory.find(ref, start)) is not None:
@@ -121,8 +124,8 @@ class BlockSource:
                 return
 
     async def keep(self, ref: BlockRef, place: FilePosition) -> bool:
-        """Fetch a block for the disk cache. Returns whether the cache has taken it. Raises FsError, ObjectMissing, or NoUrl."""
-        if others := [one.ended for one in self._running.get(ref, ()) if one.fetch.is_whole]:
+        """Fetch a block for the disk cache, and return whether it was admitted. Raises FsError, ObjectMissing or NoUrl."""
+        if others := [other.ended for other in self._running.get(ref, ()) if other.fetch.is_whole]:
             await asyncio.wait(others)  # they fill the cache, too
         running = self._start(Fetch(ref, BlockSpan(0, ref.size), place, is_warming=True))
         try:
@@ -137,11 +140,12 @@ class BlockSource:
         await self.background.close()
 
     async def _fetched(self, ref: BlockRef, need: BlockNeed, packed: SliceExtent | None, unit: int) -> Fragment:
-        """A fragment with the first needed byte."""
+        """Return a fragment that contains the first needed byte. Join a running fetch if possible, or else start one."""
         start = need.span.start
         if (running := self._running_at(ref, start)) is not None:
             running.fetch.note_need(need._replace(span=BlockSpan(start, min(need.span.end, running.fetch.span.end))))
-            # Files share blocks. That fetch may lack the rights of this file, or meet damage that this read does not touch.
+            # Files share blocks, so the running fetch may be for a file with other rights, or hit damage outside this read's
+            # range. If it fails, this read makes its own attempt.
             with contextlib.suppress(ObjectMissing, ObjectDenied, BlockCorrupt):
                 fragment = await asyncio.shield(running.ended)
                 if fragment is not None and fragment.start <= start < fragment.end:
@@ -149,7 +153,7 @@ class BlockSource:
         fetch = Fetch(ref, self._span_for(ref, need.span, packed, unit), need.place, need, for_stream=bool(unit) and not packed)
         if unit or fetch.is_whole:
             return cast("Fragment", await asyncio.shield(self._start(fetch).ended))
-        # A random read makes its fetch itself. A task would delay the request, and then the answer, by turns of the event loop.
+        # A random read runs its fetch directly. A task would add event loop iterations to both the request and the answer.
         running, fragment = self._register(fetch), None
         running.ended = asyncio.get_running_loop().create_future()
         try:
@@ -164,53 +168,55 @@ class BlockSource:
         return fragment
 
     def _span_for(self, ref: BlockRef, needed: BlockSpan, packed: SliceExtent | None, unit: int) -> BlockSpan:
-        """What to fetch for `needed`. It is more, because a request to the store costs more than a few extra bytes."""
+        """Return the span to fetch for `needed`. It is wider, because another request costs more than a few extra bytes."""
         if ref.size <= _WHOLE_BYTES or 2 * (needed.end - needed.start) >= ref.size:
             return BlockSpan(0, ref.size)
         if packed is None or not unit:
             return needed.widened(unit or SEGMENT_BYTES, ref.size)
         return self._packs.span_for(ref, BlockSpan(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size))
 
-    def _running_at(self, ref: BlockRef, at: int) -> _Running | None:
+    def _running_at(self, ref: BlockRef, offset: int) -> _RunningFetch | None:
         for running in self._running.get(ref, ()):
-            if running.fetch.span.start <= at < running.fetch.span.end:
+            if running.fetch.span.start <= offset < running.fetch.span.end:
                 return running
         return None
 
-    def _start(self, fetch: Fetch) -> _Running:
+    def _start(self, fetch: Fetch) -> _RunningFetch:
         running = self._register(fetch)
         running.ended = self.background.start(self._run(running))
         running.ended.add_done_callback(_ignore_result)
         return running
 
-    def _register(self, fetch: Fetch) -> _Running:
-        running = _Running(fetch)
+    def _register(self, fetch: Fetch) -> _RunningFetch:
+        running = _RunningFetch(fetch)
         self._running.setdefault(fetch.ref, []).append(running)
         return running
 
-    async def _run(self, running: _Running) -> Fragment:
+    async def _run(self, running: _RunningFetch) -> Fragment:
         fetch = running.fetch
-        size, wait = fetch.span.end - fetch.span.start, self._waits.begin()
+        size = fetch.span.end - fetch.span.start
+        wait = self._waits.begin()
         self._memory.reserve(size)
         try:
-            found = await self._tier.read(fetch)
+            block_data = await self._tier.read(fetch)
         finally:
             self._memory.reserve(-size)
             self._waits.end(wait)
             self._running[fetch.ref].remove(running)
             if not self._running[fetch.ref]:
                 del self._running[fetch.ref]
-        running.is_on_disk = found.is_on_disk
-        if self._may_prefetch and found.is_from_store and not fetch.is_whole and not fetch.for_stream:
+        running.is_on_disk = block_data.is_on_disk
+        if self._may_prefetch and block_data.is_from_store and not fetch.is_whole and not fetch.for_stream:
             self._promote(fetch)
-        return self._memory.add(fetch.ref, found.start, found.payload, for_stream=fetch.for_stream)
+        return self._memory.add(fetch.ref, block_data.start, block_data.payload, for_stream=fetch.for_stream)
 
     def _promote(self, fetch: Fetch) -> None:
         """Fetch a whole block if small ranges of it are read repeatedly."""
-        ref, times = fetch.ref, self._ranged.pop(fetch.ref, 0) + 1
-        if times < _RANGED_MAX:
-            self._ranged.put(ref, times)
-        elif self._disk is not None and not any(one.fetch.is_whole for one in self._running.get(ref, ())):
+        ref = fetch.ref
+        read_count = self._ranged.pop(ref, 0) + 1
+        if read_count < _RANGED_MAX:
+            self._ranged.put(ref, read_count)
+        elif self._disk is not None and not any(running.fetch.is_whole for running in self._running.get(ref, ())):
             self._start(Fetch(ref, BlockSpan(0, ref.size), fetch.place))
 
     def _translated(self, ref: BlockRef, error: ObjectStoreError | BlockCorrupt) -> Exception:
@@ -227,6 +233,6 @@ class BlockSource:
 
 
 def _ignore_result(task: asyncio.Future[Fragment | None]) -> None:
-    """Retrieve the error of a fetch that nobody waits for, so that asyncio does not log it as unhandled."""
+    """Retrieve the error of a fetch that no reader awaits, so that asyncio does not log it as unhandled."""
     if not task.cancelled():
         task.exception()

@@ -1,10 +1,11 @@
 """The committed contents of a file, as this mount knows them: their size, and the cached chunk maps of one version.
 
-Attributes with an older data_version are ignored. After `cut` the size stays as it is until the file system, which informs the
-metadata service, calls `refresh`, whether that succeeded or not. Other answers would bring the old size back.
+Attributes with an older data_version are ignored. After `cut`, sizes in other answers are ignored too, because they would undo
+the truncation. This lasts until the file system has sent the truncation to the metadata service and calls `refresh`, which it
+does even after a failure.
 
-A map is valid until the contents are known to have changed. To keep this mount's own writes visible, committing and dropping
-runs also calls `drop` in the same step, and answers to earlier requests are discarded.
+A map is valid until the contents are known to have changed. To keep this mount's own writes visible, a commit calls `drop` in
+the same step in which it removes the dirty extents. Answers to earlier requests are then discarded.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
 
-CHUNKS_MAX: Final = 64  # of one request
+CHUNKS_MAX: Final = 64  # per request
 _CHUNKS_AT_ONCE: Final = 8
-_KNOWN_MAX: Final = 4096
+_MAPS_MAX: Final = 4096
 HOLE: Final = ChunkMap((), {})
 
 
 class CommittedData:
-    """`is_sparse`: there may be holes before the end."""
+    """The size and the chunk maps of a file's committed data. `is_sparse` is true if the file may have holes."""
 
     def __init__(self, ino: int, service: MetaSliceService, version: int = 0, size: int = 0, allocated: int = 0) -> None:
         self.version = version
@@ -34,14 +35,14 @@ class CommittedData:
         self._allocated = allocated
         self._primable = True
         self._resizing = False  # truncated here, but the metadata service was not informed yet
-        self._maps: BoundedMap[int, ChunkMap] = BoundedMap(_KNOWN_MAX)
+        self._maps: BoundedMap[int, ChunkMap] = BoundedMap(_MAPS_MAX)
         self._epoch = 0
 
     def get(self, chunk: int) -> ChunkMap | None:
         return self._maps.get(chunk)
 
     def drop(self, version: int) -> None:
-        """Drop all maps: the contents have changed, to those of `version`."""
+        """Drop all maps, because the contents have changed. `version` is the new data version."""
         self._maps.clear()
         self._epoch += 1
         self.version = version
@@ -50,7 +51,7 @@ class CommittedData:
         self.size, self._resizing = size, True
 
     def refresh(self, attr: Attr) -> None:
-        """Apply attributes that the file system has got, unless they are outdated."""
+        """Apply attributes that the file system has received, unless they are outdated."""
         fields = attr.fields
         self._primable = fields.data_version >= self.version
         if self._primable:
@@ -77,12 +78,14 @@ class CommittedData:
         return self._allocated - before
 
     async def next_chunk(self, chunk: int) -> int:
-        """The first chunk from `chunk` on with committed data, or one beyond the end of the file."""
+        """Return the first chunk from `chunk` on that has committed data. If there is none, the result is beyond the file's
+        end.
+        """
         while True:
             epoch = self._epoch
-            found = await self._service.next_chunk(self._ino, chunk)
+            next_chunk = await self._service.next_chunk(self._ino, chunk)
             if epoch == self._epoch:
-                return found
+                return next_chunk
 
     async def load(self, first: int, last: int) -> None:
         """Load missing maps of chunks `first` to `last`, and of some that follow."""

@@ -34,8 +34,11 @@ _log = get_logger(__name__)
 
 
 class Gain(NamedTuple):
-    """The bytes copied, the unused bytes freed, and how many fewer extents and slices with objects there are. `keelfs compact`
-    prints these names."""
+    """What a compaction has achieved. `keelfs compact` prints these field names.
+
+    `pieces` is the reduction in the number of extents, and `slices` that in the number of slices with objects. `freed_bytes`
+    are the dead bytes that were freed.
+    """
 
     pieces: int = 0
     slices: int = 0
@@ -44,7 +47,7 @@ class Gain(NamedTuple):
     spilled_bytes: int = 0  # inline data that has moved to objects
 
     def plus(self, other: Gain) -> Gain:
-        return Gain(*(one + more for one, more in zip(self, other, strict=True)))
+        return Gain(*(total + addend for total, addend in zip(self, other, strict=True)))
 
 
 class Compactor:
@@ -64,45 +67,52 @@ class Compactor:
         self._codec = settings.codec
 
     async def compact(self, ino: int, chunk: int, worth: Worth) -> Gain:
-        """Compact a chunk until nothing in it is worth copying. Raises FsError: EAGAIN if the chunk keeps changing, even while
-        only a few extents are copied."""
+        """Compact a chunk until nothing in it is worth copying.
+
+        Raises FsError. EAGAIN means that the chunk keeps changing, even when only a few extents are copied at a time.
+        """
         gain, tries, extents_max = Gain(), 0, compaction.EXTENTS_MAX
         while True:
-            known = await self._service.read_with_owners(ino, chunk)
-            plan = compaction.plan(known.extents, self._block_bytes, worth, extents_max, known.owners, known.classes)
-            is_last = plan is None  # a busy log would always have more to merge
+            chunk_map = await self._service.read_with_owners(ino, chunk)
+            plan = compaction.plan(
+                chunk_map.extents, self._block_bytes, worth, extents_max, chunk_map.owners, chunk_map.classes
+            )
+            is_last = plan is None  # merge only once, because a busy log would always have more
             if is_last and worth.merges:
-                plan = compaction.merge(known.extents, extents_max, known.classes)
+                plan = compaction.merge(chunk_map.extents, extents_max, chunk_map.classes)
             if plan is None:
                 return gain
             try:
-                gain = gain.plus(await self._execute(ino, chunk, plan, known))
+                gain = gain.plus(await self._execute(ino, chunk, plan, chunk_map))
                 if is_last:
                     return gain
                 tries = 0
             except (Refusal, ObjectMissing) as error:
                 changed = isinstance(error, ObjectMissing) or error.errno == errno.EAGAIN
-                tries, extents_max = tries + 1, max(extents_max // 8, _EXTENTS_MIN)
+                tries += 1
+                extents_max = max(extents_max // 8, _EXTENTS_MIN)
                 if not changed:
                     raise
                 if tries == _TRIES:
                     raise FsError(errno.EAGAIN, f"chunk {chunk} of inode {ino} keeps changing: {error}") from error
 
     async def relieve(self, ino: int, chunk: int) -> bool:
-        """Make some room in a chunk that has reached its limits. False: it has not. Raises FsError."""
+        """Make room in a chunk that has reached its limits. Return False if the chunk is not crowded. Raises FsError."""
         extents_max, checkable = compaction.EXTENTS_MAX, False
         while True:
-            known = await self._service.read_with_owners(ino, chunk)
-            archived = {number for number, name in known.classes.items() if name in ARCHIVE_CLASSES}
+            chunk_map = await self._service.read_with_owners(ino, chunk)
+            archived = {number for number, name in chunk_map.classes.items() if name in ARCHIVE_CLASSES}
             # If only archived extents crowd the chunk, the second plan fails with the error that asks for a recall.
-            plan = compaction.relief(known.extents, extents_max, archived) or compaction.relief(known.extents, extents_max)
+            plan = compaction.relief(chunk_map.extents, extents_max, archived) or compaction.relief(
+                chunk_map.extents, extents_max
+            )
             if plan is None:
                 return False
             try:
-                await self._execute(ino, chunk, plan, known, checkable=checkable)
+                await self._execute(ino, chunk, plan, chunk_map, checkable=checkable)
             except (Refusal, ObjectMissing) as error:
                 if isinstance(error, Refusal) and error.errno == errno.EPERM and not checkable:
-                    checkable = True  # only appends are allowed, so the leader must see that a copy has the same bytes
+                    checkable = True  # only appends are allowed, so the leader must verify that the copy has the same bytes
                     continue
                 if isinstance(error, Refusal) and error.errno != errno.EAGAIN:
                     raise
@@ -111,34 +121,38 @@ class Compactor:
                     continue
             return True
 
-    def estimate(self, known: ChunkMap, worth: Worth) -> tuple[Gain, ChunkMap]:
-        """What `compact` would gain, and the map without the extents that it would copy."""
-        plan = compaction.plan(known.extents, self._block_bytes, worth, max(len(known.extents), 1), known.owners, known.classes)
+    def estimate(self, chunk_map: ChunkMap, worth: Worth) -> tuple[Gain, ChunkMap]:
+        """Return what `compact` would gain, and the chunk map without the extents that it would copy."""
+        plan = compaction.plan(
+            chunk_map.extents, self._block_bytes, worth, max(len(chunk_map.extents), 1), chunk_map.owners, chunk_map.classes
+        )
         if plan is None:
-            return Gain(), known
+            return Gain(), chunk_map
         copied = set(_copied_extents(plan))
-        left = tuple(one for one in known.extents if one not in copied)
-        return _gain(plan, len(copied) - len(plan.ranges)), known._replace(extents=left)
+        remaining = tuple(extent for extent in chunk_map.extents if extent not in copied)
+        return _gain(plan, len(copied) - len(plan.ranges)), chunk_map._replace(extents=remaining)
 
     async def repack(self, payload: bytearray, sources: Sequence[SliceExtent], chunks: Sequence[tuple[int, int]]) -> None:
         """Store the bytes of `sources` as a new slice, and point `chunks` at it. Raises FsError as MetaSliceService.repack."""
 
-        async def upload(number: int) -> bytes:
+        async def upload(slice_id: int) -> bytes:
             starts = enumerate(range(0, len(payload), self._block_bytes))
             return b"".join(
-                [await self._put(number, index, bytes(payload[at : at + self._block_bytes])) for index, at in starts]
+                [await self._put(slice_id, index, bytes(payload[start : start + self._block_bytes])) for index, start in starts]
             )
 
         await self._new_slice(
-            len(payload), upload, lambda number, digests: self._service.repack(number, digests, sources, chunks)
+            len(payload), upload, lambda slice_id, digests: self._service.repack(slice_id, digests, sources, chunks)
         )
 
-    async def _execute(self, ino: int, chunk: int, plan: CompactionPlan, known: ChunkMap, *, checkable: bool = False) -> Gain:
+    async def _execute(
+        self, ino: int, chunk: int, plan: CompactionPlan, chunk_map: ChunkMap, *, checkable: bool = False
+    ) -> Gain:
         fewer = await self._new_slice(
             plan.size,
-            lambda number: self._copy(ino, chunk, number, plan, known),
-            lambda number, digests: self._service.compact(
-                ino, chunk, number, plan.ranges, compaction.digest(plan.seen), digests, fills=plan.fills
+            lambda slice_id: self._copy(ino, chunk, slice_id, plan, chunk_map),
+            lambda slice_id, digests: self._service.compact(
+                ino, chunk, slice_id, plan.ranges, compaction.digest(plan.seen), digests, fills=plan.fills
             ),
             checkable=checkable,
         )
@@ -155,86 +169,88 @@ class Compactor:
     ) -> int:
         """Upload and commit a slice under a new number, and return the commit's count. After a failure its objects are removed,
         unless the outcome of the commit is unknown."""
-        number = await self._service.new_slice_id(checkable=checkable)
+        slice_id = await self._service.new_slice_id(checkable=checkable)
         try:
-            digests = await upload(number)
+            digests = await upload(slice_id)
         except (FsError, ObjectMissing):
-            await self._give_up(number, size)
+            await self._abandon_slice(slice_id, size)
             raise
         try:
-            count = await commit(number, digests)
+            count = await commit(slice_id, digests)
         except Refusal:
-            await self._give_up(number, size)
+            await self._abandon_slice(slice_id, size)
             raise
-        self._service.settled(number)
+        self._service.settled(slice_id)
         return count
 
-    async def _copy(self, ino: int, chunk: int, number: int, plan: CompactionPlan, known: ChunkMap) -> bytes:
+    async def _copy(self, ino: int, chunk: int, slice_id: int, plan: CompactionPlan, chunk_map: ChunkMap) -> bytes:
         """Upload the new slice, block by block. Returns its digests."""
         block = bytearray()
         digests: list[bytes] = []
-        for one in _with_holes(plan):
-            for part in self._parts(one):
-                place = FilePosition(ino, chunk * CHUNK_BYTES + one.pos)
-                block += bytes(part.length) if one.slice == ZEROS else await self.read(part, known, place)
+        for extent in _with_holes(plan):
+            for part in self._parts(extent):
+                place = FilePosition(ino, chunk * CHUNK_BYTES + extent.pos)
+                block += bytes(part.length) if extent.slice == ZEROS else await self.read(part, chunk_map, place)
                 if len(block) >= self._block_bytes:
-                    digests.append(await self._put(number, len(digests), bytes(block[: self._block_bytes])))
+                    digests.append(await self._put(slice_id, len(digests), bytes(block[: self._block_bytes])))
                     del block[: self._block_bytes]
         if block:
-            digests.append(await self._put(number, len(digests), bytes(block)))
+            digests.append(await self._put(slice_id, len(digests), bytes(block)))
         return b"".join(digests)
 
-    async def _put(self, number: int, index: int, payload: bytes) -> bytes:
-        digest = await self._uploader.put(number, index, payload, lambda: False)
+    async def _put(self, slice_id: int, index: int, payload: bytes) -> bytes:
+        digest = await self._uploader.put(slice_id, index, payload, lambda: False)
         if self._pace is not None:
             await self._pace(len(payload))
         return digest
 
-    def _parts(self, one: SliceExtent) -> Iterator[SliceExtent]:
+    def _parts(self, extent: SliceExtent) -> Iterator[SliceExtent]:
         """Divide an extent into extents of at most one block."""
-        for at in range(0, one.length, self._block_bytes):
-            yield one._replace(off=one.off + at, length=min(self._block_bytes, one.length - at))
+        for start in range(0, extent.length, self._block_bytes):
+            yield extent._replace(off=extent.off + start, length=min(self._block_bytes, extent.length - start))
 
-    async def read(self, one: SliceExtent, known: ChunkMap, place: FilePosition | None = None) -> bytes:
-        """The verified bytes of an extent. Presigned URLs need its `place`. Raises FsError, ObjectMissing."""
-        if one.inline:
-            data = (await self._codec.await_inline(known.inline.get(one.slice, b"")))[one.off : one.off + one.length]
-            if len(data) != one.length:
-                raise FsError(errno.EIO, f"inline slice {one.slice} has fewer than {one.off + one.length} bytes")
+    async def read(self, extent: SliceExtent, chunk_map: ChunkMap, place: FilePosition | None = None) -> bytes:
+        """Read and verify the bytes of an extent. Presigned URLs need its `place`. Raises FsError or ObjectMissing."""
+        if extent.inline:
+            data = (await self._codec.await_inline(chunk_map.inline.get(extent.slice, b"")))[
+                extent.off : extent.off + extent.length
+            ]
+            if len(data) != extent.length:
+                raise FsError(errno.EIO, f"inline slice {extent.slice} has fewer than {extent.off + extent.length} bytes")
             return data
-        found: list[bytes | bytearray | memoryview] = []
-        for index, start, length, size in block_ranges(one.size, one.off, one.length, self._block_bytes):
-            ref = BlockRef(one.slice, index, size)
-            found += await self._source.read(ref, start, length, place=place, unit=self._block_bytes)
-        return b"".join(found)
+        parts: list[bytes | bytearray | memoryview] = []
+        for index, start, length, size in block_ranges(extent.size, extent.off, extent.length, self._block_bytes):
+            ref = BlockRef(extent.slice, index, size)
+            parts += await self._source.read(ref, start, length, place=place, unit=self._block_bytes)
+        return b"".join(parts)
 
-    async def _give_up(self, number: int, size: int) -> None:
-        self._service.settled(number)
-        await self._uploader.discard(number, size)
+    async def _abandon_slice(self, slice_id: int, size: int) -> None:
+        self._service.settled(slice_id)
+        await self._uploader.discard(slice_id, size)
 
 
 def _gain(plan: CompactionPlan, fewer: int) -> Gain:
-    inline_bytes = sum(one.length for one in _copied_extents(plan) if one.inline)
+    inline_bytes = sum(extent.length for extent in _copied_extents(plan) if extent.inline)
     return Gain(fewer, plan.ended_slices - 1, plan.size, plan.freed_bytes, inline_bytes)
 
 
 def _with_holes(plan: CompactionPlan) -> Iterator[SliceExtent]:
     """The contents of the new slice: the extents to copy, and zeros for the holes within a range."""
-    starts = {one.pos for one in plan.ranges}
-    at = 0
-    for one in _copied_extents(plan):
-        if one.pos > at and one.pos not in starts:
-            yield SliceExtent(at, one.pos - at, ZEROS, 0, 0, False)
-        yield one
-        at = one.pos + one.length
+    starts = {span.pos for span in plan.ranges}
+    end = 0
+    for extent in _copied_extents(plan):
+        if extent.pos > end and extent.pos not in starts:
+            yield SliceExtent(end, extent.pos - end, ZEROS, 0, 0, False)
+        yield extent
+        end = extent.pos + extent.length
 
 
 def _copied_extents(plan: CompactionPlan) -> Iterator[SliceExtent]:
     """The extents to copy, in order."""
     ranges = iter(plan.ranges)
-    wanted = next(ranges)
-    for one in plan.seen:
-        while one.pos >= wanted.pos + wanted.length:
-            wanted = next(ranges)
-        if one.pos >= wanted.pos:
-            yield one
+    span = next(ranges)
+    for extent in plan.seen:
+        while extent.pos >= span.pos + span.length:
+            span = next(ranges)
+        if extent.pos >= span.pos:
+            yield extent

@@ -23,8 +23,8 @@ class FileData(Protocol):
     """The directory whose policy gives new data its storage class; 0 = none. It can be set before the first write."""
 
     mtime_ns: int
-    """The time that the next commit gives the file: that of the last write, unless a program's utimens has set it since. Not 0,
-    which leaves it to the metadata service."""
+    """The mtime that the next commit sets: the time of the last write, unless a program has called utimens since. Never set it
+    to 0, which would let the metadata service choose the time."""
 
     @property
     def size(self) -> int:
@@ -52,7 +52,7 @@ class FileData(Protocol):
 
     @property
     def has_uploads(self) -> bool:
-        """Whether written data has ever gone to the store as objects of this file, and not with a commit."""
+        """Whether any written data was uploaded as this file's own objects, instead of being sent with a commit."""
 
     @property
     def written_ns(self) -> int:
@@ -69,7 +69,7 @@ class FileData(Protocol):
         """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for buffer space."""
 
     def growth(self, offset: int, length: int) -> int | None:
-        """Number of bytes in a range without stored or dirty data. None: not known, call `locate` first."""
+        """Return how many bytes of a range have neither committed nor dirty data. If this is None, call `locate` first."""
 
     async def locate(self, offset: int, length: int) -> None:
         """Find out which parts of a range hold data, in a sparse file."""
@@ -82,8 +82,10 @@ class FileData(Protocol):
         a background upload is reported by one flush."""
 
     def truncate(self, size: int) -> Awaitable[None]:
-        """Drop buffered and cached data beyond `size`, wait for uploads and commits under way, and set `self.size`. The
-        metadata service is not informed: the file system sends the SetAttr."""
+        """Drop buffered and cached data beyond `size`, wait for running uploads and commits, and set `self.size`.
+
+        This does not notify the metadata service. The file system sends the SetAttr.
+        """
 
     def refresh(self, attr: Attr) -> None:
         """Apply newer attributes. Drops the chunk maps if data_version is not that of this file's own last commit."""
@@ -95,8 +97,11 @@ class FileData(Protocol):
         """Find the next data or hole exactly: allocated but unwritten space is a hole, as on ext4. Raises FsError(ENXIO)."""
 
     async def require_online(self, offset: int, length: int) -> None:
-        """Raise FsError if a sample of the range is archived. The servers do not know that after a restore, or if a rule of the
-        bucket has done it."""
+        """Read a sample of the range, and raise FsError if it is archived.
+
+        The servers do not always know what is archived: not after a restore, and not if a lifecycle rule of the bucket has
+        moved the objects.
+        """
 
     def relieve(self, offset: int) -> Awaitable[bool]:
         """Compact the chunk at `offset` after EFBIG, if it has too many extents. Returns whether to try again."""
@@ -109,10 +114,10 @@ class FileData(Protocol):
         since. It stays readable until `close`; every flush fails."""
 
     def discard(self) -> Awaitable[object]:
-        """Wait for the commit under way, then discard all dirty data. The caller keeps writers away."""
+        """Wait for a running commit, then discard all dirty data. The caller must block writes meanwhile."""
 
     def close(self) -> Awaitable[None] | None:
-        """Close the file, and discard data that is still dirty. None: there is nothing to wait for."""
+        """Close the file, and discard data that is still dirty. Return None if there is nothing to wait for."""
 
 
 class DataPath(Protocol):
@@ -124,7 +129,7 @@ class DataPath(Protocol):
         """The contents of the regular file with these attributes."""
 
     def cached_contents(self, first: ChunkMap, size: int) -> memoryview | None:
-        """All `size` bytes of a clean file whose chunk 0 has this map, if they are one piece of a block that is at hand."""
+        """Return all `size` bytes of a clean file, if they are one extent in a cached block. `first` is the map of chunk 0."""
 
     async def store(self) -> int:
         """Flush all dirty data. Returns how many files failed."""

@@ -1,8 +1,8 @@
 """The data path of one mount: connects its files to the transfers (transfers.py), and flushes dirty data.
 
-Every second, files with data older than `flush_after_s` are flushed in the background; when the buffer is full, those with the
-most data first. If that fails, the data stays dirty, and the next flush by a program reports the error. Files that were written
-in many small extents are compacted in the background (background_compaction.py).
+Every second, files with data older than `flush_after_s` are flushed in the background. When the buffer is full, the oldest file
+is flushed at once. If a flush fails, the data stays dirty, and the next flush by a program reports the error. Files that were
+written in many small extents are compacted in the background (background_compaction.py).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _log = get_logger(__name__)
 
 
 class ReadObserver(Protocol):
-    """Learns from readers (warmup/learning.py)."""
+    """Observes the reads that miss the disk cache (warmup/learning.py)."""
 
     def missed(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
         """Called when a read at `offset` waits for a block that the disk cache lacks."""
@@ -67,8 +67,11 @@ class StoreDataPath:
         group: CacheGroup | None = None,
         shares: Transfers | None = None,
     ) -> None:
-        """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode.
-        `shares`: see Transfers."""
+        """Create the data path.
+
+        `threads` replaces all thread pools. `urls` must be the source of presigned URLs that `store` uses. `log` creates the
+        write log of an inode. See Transfers for `shares`.
+        """
         self.on_commit: Callable[[Attr, bool], None] | None = None
         self.observer: ReadObserver | None = None
         self.group = group
@@ -80,7 +83,7 @@ class StoreDataPath:
         self.transfers = Transfers(
             store, settings, self._clock, self._missed, cache=cache, group=group, urls=urls, workers=threads, shares=shares
         )
-        self.compacts = True  # in the background
+        self.compacts = True  # enables background compaction
         self._compaction = BackgroundCompaction(self, self._clock, settings.inline_bytes)
         self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
@@ -95,13 +98,13 @@ class StoreDataPath:
 
     def file(self, attr: Attr) -> StoredFile:
         """The contents of a regular file; the same object for an inode until it is closed."""
-        known = self._files.get(attr.ino)
-        if known is not None:
-            known.refresh(attr)
-            return known
-        made = StoredFile(attr, self._settings, self._service, self.transfers, self._hooks)
-        self._files[made.ino] = made
-        return made
+        existing = self._files.get(attr.ino)
+        if existing is not None:
+            existing.refresh(attr)
+            return existing
+        file = StoredFile(attr, self._settings, self._service, self.transfers, self._hooks)
+        self._files[file.ino] = file
+        return file
 
     def cached_contents(self, first: ChunkMap, size: int) -> memoryview | None:
         if len(first.extents) != 1:
@@ -110,9 +113,9 @@ class StoreDataPath:
         if pos or length != size or is_inline or slice_id == ZEROS or slice_size > self._settings.block_bytes:
             return None
         source = self.transfers.source
-        found = source.read_now(BlockRef(slice_id, 0, slice_size), off, size)
-        source.memory_misses -= found is None  # the file's reader counts it
-        return found
+        contents = source.read_now(BlockRef(slice_id, 0, slice_size), off, size)
+        source.memory_misses -= contents is None  # the file's reader will count this miss
+        return contents
 
     async def close(self) -> int:
         """Flush every file and stop. Data that cannot be flushed is discarded, and an error is logged. Returns the number of
@@ -138,8 +141,8 @@ class StoreDataPath:
     async def store(self) -> int:
         """Flush all dirty data. Returns how many files failed. Their data stays dirty; a program's next flush reports it."""
         flushing = (file.flush() for file in self._files.values() if file.dirty)
-        done = await asyncio.gather(*flushing, return_exceptions=True)
-        return sum(isinstance(one, BaseException) for one in done)
+        outcomes = await asyncio.gather(*flushing, return_exceptions=True)
+        return sum(isinstance(outcome, BaseException) for outcome in outcomes)
 
     def unsaved(self) -> tuple[int, int]:
         """Number of files with dirty data, and its size in bytes."""
@@ -184,11 +187,11 @@ class StoreDataPath:
             self.observer.closed(file.ino)
 
     def _missed(self, fetch: Fetch) -> None:
-        def tell(need: BlockNeed) -> None:
+        def notify(need: BlockNeed) -> None:
             if self.observer is not None and need.place is not None and (file := self._files.get(need.place.ino)) is not None:
                 self.observer.missed(file, need.place.offset, fetch.ref)
 
-        fetch.when_needed(tell)
+        fetch.when_needed(notify)
 
     # compaction
 

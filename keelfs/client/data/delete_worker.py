@@ -42,12 +42,12 @@ _log = get_logger(__name__)
 
 
 def poll_s(sessions: int) -> float:
-    """The interval between polls, in a cluster with so many sessions."""
+    """Return the interval between polls, for a cluster with this number of sessions."""
     return POLL_S * max(1, sessions / _POLLING)
 
 
 class DeleteWorker:
-    """Run `run` in a task, and call `wake` whenever slices may be waiting (the event `deletes_waiting`)."""
+    """Works through the delete queue. Start `run` in a task, and call `wake` on the event `deletes_waiting`."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class DeleteWorker:
         self._woken.set()
 
     async def run(self) -> None:
-        """Work until cancelled. Deletions under way then may or may not finish; the queue keeps what is left."""
+        """Work until canceled. Running deletions then may or may not finish, but their slices stay in the queue."""
         try:
             while True:
                 await self._round()
@@ -83,11 +83,11 @@ class DeleteWorker:
             self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def _round(self) -> None:
-        """Work off one batch. Then pause if it has failed, or wait for slices if there were none."""
+        """Process one batch. Then pause if it has failed, or wait for slices if there were none."""
         self._woken.clear()
         began_s = self._clock.time()
         try:
-            finished, failed = await self._work_off_batch()
+            finished, failed = await self._process_batch()
         except FsError as error:
             _log.warning("cannot delete the objects of deleted files yet: the metadata service refused", why=str(error))
             finished, failed = 0, 1
@@ -105,21 +105,21 @@ class DeleteWorker:
                 async with asyncio.timeout(poll_s(self._client.dialer.placement.sessions)):  # noqa: TID251  # no operation runs this
                     await self._woken.wait()
 
-    async def _work_off_batch(self) -> tuple[int, int]:
+    async def _process_batch(self) -> tuple[int, int]:
         """Take some slices and delete their objects. Returns how many are gone, and how many have to be retried."""
         assigned = await self._client.read(pb.Request(take_deletes=pb.TakeDeletes(limit=self._batch_slices)))
-        pending = [(one.slice, one.size) for one in assigned.pending_deletions if self._is_ours(one)]
+        pending = [(deletion.slice, deletion.size) for deletion in assigned.pending_deletions if self._is_ours(deletion)]
         refused = len(assigned.pending_deletions) - len(pending)
         if not pending:
             return 0, refused
         owner_id = OwnerId(self._client.attachment.cluster, self._client.attachment.settings.uuid)
-        gone = await asyncio.get_running_loop().run_in_executor(
+        deleted = await asyncio.get_running_loop().run_in_executor(
             self._thread, delete_slices, self._store, self._objects, self._block_bytes, owner_id, pending
         )
-        if gone:
-            await self._client.change(pb.Request(finish_deletes=pb.FinishDeletes(slices=gone)))
-            self.deleted += len(gone)
-        return len(gone), refused + len(pending) - len(gone)
+        if deleted:
+            await self._client.change(pb.Request(finish_deletes=pb.FinishDeletes(slices=deleted)))
+            self.deleted += len(deleted)
+        return len(deleted), refused + len(pending) - len(deleted)
 
     def _is_ours(self, pending: pb.PendingDeletion) -> bool:
         """Whether the slice is valid and belongs to this volume. Nothing else may be deleted."""
@@ -141,7 +141,7 @@ def delete_slices(
         _log.warning("objects could not be deleted", slices=len(pending), store=store.url, why=str(error))
         if error.transient or len(pending) == 1:
             return []
-        return [slice_id for one in pending for slice_id in delete_slices(store, objects, block_bytes, owner_id, [one])]
+        return [slice_id for entry in pending for slice_id in delete_slices(store, objects, block_bytes, owner_id, [entry])]
     return [slice_id for slice_id, _ in pending]
 
 
@@ -149,14 +149,14 @@ def _own_keys(
     store: ObjectStore, objects: ObjectNames, block_bytes: int, owner_id: OwnerId, pending: Sequence[tuple[int, int]]
 ) -> list[str]:
     """The slices' objects, except those that another volume owns or needs (ownership.py, sharing.py in objects/)."""
-    shared: dict[str, int] = {}
+    deletable_above: dict[str, int] = {}
     keys: list[str] = []
     for slice_id, size in pending:
         origin, number = objects.place(slice_id)
         if not origin.owned:
             continue
-        if origin.prefix not in shared:
-            shared[origin.prefix] = ownership.deletable_above(store, origin.prefix, owner_id)
-        if number > shared[origin.prefix]:
+        if origin.prefix not in deletable_above:
+            deletable_above[origin.prefix] = ownership.deletable_above(store, origin.prefix, owner_id)
+        if number > deletable_above[origin.prefix]:
             keys += object_keys(origin.prefix, number, size, block_bytes)
     return keys

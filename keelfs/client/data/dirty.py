@@ -63,7 +63,7 @@ class DirtyFile:
 
     def next_chunk(self, chunk: int, otherwise: int) -> int:
         """The first chunk from `chunk` on with dirty data, or `otherwise`."""
-        return min((one for layer in (self._open, self._closed) for one in layer if one >= chunk), default=otherwise)
+        return min((number for layer in (self._open, self._closed) for number in layer if number >= chunk), default=otherwise)
 
     def write(self, chunk: int, pos: int, data: memoryview, *, append: bool = False) -> int:
         """Write within a chunk. Returns by how many bytes memory use grew. The caller ensures D6."""
@@ -73,12 +73,12 @@ class DirtyFile:
         grown = 0
         while data:
             extents = self._open.setdefault(chunk, [])
-            at = bisect_right(extents, pos, key=_pos)
-            available = (extents[at].pos if at < len(extents) else CHUNK_BYTES) - pos
-            extent = extents[at - 1] if at else None
+            index = bisect_right(extents, pos, key=_pos)
+            available = (extents[index].pos if index < len(extents) else CHUNK_BYTES) - pos
+            extent = extents[index - 1] if index else None
             if extent is None or pos > extent.end or (append and not extent.appended):
                 extent = DirtyExtent(chunk, pos, self._block_bytes, appended=append)
-                extents.insert(at, extent)
+                extents.insert(index, extent)
             elif pos < extent.pos + extent.frozen:
                 self._close_extent(extent)  # D3
                 continue
@@ -104,8 +104,11 @@ class DirtyFile:
                 self._close_together(group)
 
     def close_for_write_back(self, limit: int) -> None:
-        """Close all data for a commit that carries it (`spills`), if it is all open, ends within `limit` bytes of the file, and
-        would need an object otherwise."""
+        """Close all extents for a commit that carries their data (`spills`).
+
+        This does nothing unless all data is still open, lies within the first `limit` bytes of the file, and would otherwise
+        need an object.
+        """
         extents = self._open.get(0, [])
         if self._closed or self.end > limit or len(extents) > _WRITE_BACK_EXTENTS_MAX:
             return
@@ -123,7 +126,7 @@ class DirtyFile:
         return [extent for layer in (self._closed, self._open) for extents in layer.values() for extent in extents]
 
     def remove(self, extent: DirtyExtent) -> bool:
-        """Remove a closed extent. False: it was already removed."""
+        """Remove a closed extent. Return False if it was already removed."""
         extents = self._closed.get(extent.chunk, [])
         if extent not in extents:
             return False
@@ -139,7 +142,7 @@ class DirtyFile:
         return True
 
     def put_in_objects(self, extents: Iterable[DirtyExtent]) -> None:
-        """Have closed inline extents uploaded as objects instead."""
+        """Freeze closed inline extents, so that they are uploaded as objects instead."""
         for extent in extents:
             extent.write_back = False
             if extent.is_inline:
@@ -157,22 +160,22 @@ class DirtyFile:
     def ranges(self, chunk: int, pos: int, length: int) -> list[tuple[int, int, DirtyExtent | None]]:
         """Divide a range of a chunk into (pos, length, newest extent that holds it or None), in order and without gaps."""
         end = pos + length
-        found: list[tuple[int, int, DirtyExtent | None]] = []
-        gaps = _overlay(self._open.get(chunk, ()), [(pos, end)], found)
+        ranges: list[tuple[int, int, DirtyExtent | None]] = []
+        gaps = _overlay(self._open.get(chunk, ()), [(pos, end)], ranges)
         for extent in reversed(self._closed.get(chunk, ())):
             if not gaps:
                 break
             if extent.pos < end and extent.end > pos:
-                gaps = _overlay((extent,), gaps, found)
-        found.extend((start, stop - start, None) for start, stop in gaps)
-        found.sort(key=itemgetter(0))
-        return found
+                gaps = _overlay((extent,), gaps, ranges)
+        ranges.extend((start, stop - start, None) for start, stop in gaps)
+        ranges.sort(key=itemgetter(0))
+        return ranges
 
     def cut(self, size: int) -> tuple[int, list[DirtyExtent]]:
         """Drop all dirty data beyond `size` of the file. Returns the bytes of memory freed, and the extents that are now
         empty."""
         freed = 0
-        gone: list[DirtyExtent] = []
+        emptied: list[DirtyExtent] = []
         for layer in (self._open, self._closed):
             for chunk in list(layer):
                 keep = max(size - chunk * CHUNK_BYTES, 0)
@@ -180,11 +183,11 @@ class DirtyFile:
                     use = max(keep - extent.pos, 0)
                     freed += self._cut_extent(extent, use, is_open=layer is self._open)
                     if not use:
-                        gone.append(extent)
+                        emptied.append(extent)
         self.end = min(self.end, size) if self else 0
         if self.tail is not None and size <= self.tail:
             self.tail = None
-        return freed, gone
+        return freed, emptied
 
     def _cut_extent(self, extent: DirtyExtent, use: int, *, is_open: bool) -> int:
         freed = 0
@@ -226,7 +229,7 @@ class DirtyFile:
         if extent.length > self._inline_bytes:
             return False
         base = extent.chunk * CHUNK_BYTES
-        # An append that crosses into a chunk must be one request, which may lack room for both parts.
+        # An append that crosses a chunk boundary must be one request, which may lack room for both parts inline.
         continues = extent.pos > 0 and (extent.appended or base + extent.pos == self.committed_end)
         return continues or base + extent.end <= INLINE_REACH * self._inline_bytes
 
@@ -239,25 +242,25 @@ class DirtyFile:
 def _overlay(
     extents: list[DirtyExtent] | tuple[DirtyExtent, ...],
     gaps: list[tuple[int, int]],
-    found: list[tuple[int, int, DirtyExtent | None]],
+    ranges: list[tuple[int, int, DirtyExtent | None]],
 ) -> list[tuple[int, int]]:
-    """Add to `found` the parts of the gaps that disjoint, sorted `extents` cover. Returns the remaining gaps."""
-    left: list[tuple[int, int]] = []
+    """Add to `ranges` the parts of the gaps that disjoint, sorted `extents` cover. Returns the remaining gaps."""
+    remaining: list[tuple[int, int]] = []
     for pos, end in gaps:
-        at = max(bisect_right(extents, pos, key=_pos) - 1, 0)
-        while at < len(extents) and extents[at].pos < end:
-            extent = extents[at]
-            at += 1
+        index = max(bisect_right(extents, pos, key=_pos) - 1, 0)
+        while index < len(extents) and extents[index].pos < end:
+            extent = extents[index]
+            index += 1
             if extent.end <= pos:
                 continue
             if extent.pos > pos:
-                left.append((pos, extent.pos))
+                remaining.append((pos, extent.pos))
                 pos = extent.pos
-            take = min(extent.end, end)
-            found.append((pos, take - pos, extent))
-            pos = take
+            stop = min(extent.end, end)
+            ranges.append((pos, stop - pos, extent))
+            pos = stop
             if pos == end:
                 break
         if pos < end:
-            left.append((pos, end))
-    return left
+            remaining.append((pos, end))
+    return remaining

@@ -28,7 +28,9 @@ PACK_EXTENTS_MAX: Final = 900
 
 @dataclass(frozen=True, slots=True)
 class KeptWrites:
-    """A block that consists of views of `bytes`. They cannot change, so a thread can copy them just before the upload."""
+    """A block that consists of views of `bytes` objects. These are immutable, so a thread can copy them just before
+    the upload.
+    """
 
     block_bytes: int
     parts: tuple[memoryview, ...] = ()
@@ -36,7 +38,9 @@ class KeptWrites:
     buffer_bytes: int = 0  # of the objects that the views keep alive
 
     def extended(self, start: int, part: memoryview) -> KeptWrites | None:
-        """The block with one more part. None if the part must be copied now, or the buffers would take 1.5 blocks."""
+        """Return this block with `part` appended. Return None if the part must be copied now, or the views would retain 1.5
+        blocks.
+        """
         size = len(part.obj) if type(part.obj) is bytes else 0
         is_at_end = start == self.length
         is_large_and_immutable = size >= buffers.LARGE_BYTES
@@ -75,34 +79,35 @@ class DirtyExtent:
     digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
     storage_class: str | None = None  # of its own slice; None until the first upload that is large enough
 
-    def put(self, at: int, data: memoryview) -> int:
-        """Write `data` at byte `at` <= length, which must not be frozen. Returns by how many bytes its memory grew."""
+    def put(self, offset: int, data: memoryview) -> int:
+        """Write `data` at `offset`, which must be unfrozen and at most `length`. Return the growth of memory use in bytes."""
         grown, size = 0, self.block_bytes
         while data:
-            number, start = divmod(at, size)
+            number, start = divmod(offset, size)
             if number == len(self.blocks):
                 self.blocks.append(bytearray())
-            part, before = data[: size - start], self.held(number)
-            if not self._keep(number, start, part):
+            part = data[: size - start]
+            before = self.held(number)
+            if not self._append_without_copy(number, start, part):
                 self._put_in_block(number, start, part)
             grown += self.held(number) - before
-            at += len(part)
+            offset += len(part)
             data = data[len(part) :]
-        self.length = max(at, self.length)
+        self.length = max(offset, self.length)
         return grown
 
     def _is_likely_to_fill(self, number: int, length: int) -> bool:
         """Whether a block follows a full one, or is a quarter full with `length` bytes."""
         return number > 0 or 4 * length >= self.block_bytes
 
-    def _keep(self, number: int, start: int, part: memoryview) -> bool:
+    def _append_without_copy(self, number: int, start: int, part: memoryview) -> bool:
         """Add data to a block that is likely to fill, without a copy. Returns whether that was possible."""
         block = self.blocks[number]
         if not block and self._is_likely_to_fill(number, len(part)):
             block = KeptWrites(self.block_bytes)
-        if type(block) is not KeptWrites or (kept := block.extended(start, part)) is None:
+        if type(block) is not KeptWrites or (extended := block.extended(start, part)) is None:
             return False
-        self.blocks[number] = kept
+        self.blocks[number] = extended
         return True
 
     def block(self, number: int) -> bytearray | memoryview | None:
@@ -142,9 +147,11 @@ class DirtyExtent:
         return before - self.unfrozen_bytes
 
     def held(self, number: int) -> int:
-        """Bytes of memory that a block takes. Not for the extents of a pack."""
+        """Return the bytes of memory that a block takes. Not valid for the extents of a pack."""
         block = self.blocks[number]
-        return 0 if block is None else len(block) if type(block) is bytearray else self.block_bytes
+        if block is None:
+            return 0
+        return len(block) if type(block) is bytearray else self.block_bytes
 
     def backing(self, number: int) -> memoryview | None:
         """A block's buffer, if that has room for a trailer."""
@@ -210,18 +217,18 @@ class Pack:
         self.error: FsError | None = None
         self.digests: dict[int, bytes] = {}
         view = memoryview(payload)
-        at = 0
+        offset = 0
         for extent in extents:
-            extent.pack, extent.off, extent.frozen = self, at, extent.length
-            extent.blocks[0] = view[at : at + extent.length]
-            at += extent.length
+            extent.pack, extent.off, extent.frozen = self, offset, extent.length
+            extent.blocks[0] = view[offset : offset + extent.length]
+            offset += extent.length
 
     @property
     def gone(self) -> bool:
         return all(extent.gone for extent in self.extents)
 
     def held(self, number: int) -> int:
-        """Bytes of memory that count for block `number`, always 0: as many as its extents took."""
+        """Return the bytes of memory charged for the pack, which equal those that its extents took. `number` is always 0."""
         return 0 if self.blocks[number] is None else self._held
 
     def backing(self, number: int) -> None:
@@ -236,7 +243,7 @@ class Pack:
         return f"Pack({len(self.extents)} extents, {self.size} bytes, slice={self.slice})"
 
 
-#: What becomes one slice, and owns its uploads.
+#: The unit that becomes one slice, and owns that slice's uploads.
 Carrier = DirtyExtent | Pack
 
 

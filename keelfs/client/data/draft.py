@@ -1,4 +1,4 @@
-"""The contents of a file that the volume has refused, as a list of the places where its bytes can still be read."""
+"""The contents of a file whose changes the servers have refused, as a list of the sources from which they can still be read."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from keelfs.objects.object_store import ObjectStoreError
 
 
 class DraftPiece(NamedTuple):
-    """Bytes `start` to `end` of a file. `read(off, length)` returns the first ones. `is_own`: this mount has written them."""
+    """The bytes from `start` to `end` of a file.
+
+    `read(off, length)` returns the first `length` of them. `is_own` is true if this mount has written them.
+    """
 
     start: int
     end: int
@@ -30,8 +33,12 @@ class DraftPiece(NamedTuple):
 
 @dataclass(slots=True)
 class Draft:
-    """A refused file's contents. `attr` has the size, owner and mode. `pieces` are sorted and disjoint; gaps are holes. `why`:
-    the refusal. `lacks_base`: what the file had before is not known. `is_torn`: some pieces could not be read."""
+    """The contents of a refused file.
+
+    `attr` has its size, owner and mode, and `why` is the reason for the refusal. `pieces` are sorted and disjoint, and the gaps
+    between them are holes. `lacks_base` is true if the file's previous contents are unknown, and `is_torn` if some pieces could
+    not be read.
+    """
 
     attr: Attr
     why: str
@@ -41,14 +48,14 @@ class Draft:
     is_torn: bool = False
 
     def between(self, start: int, end: int, shift: int = 0) -> list[DraftPiece]:
-        return [one.within(start, end, shift) for one in self.pieces[self._span(start, end)]]
+        return [piece.within(start, end, shift) for piece in self.pieces[self._span(start, end)]]
 
     def put(self, start: int, end: int, pieces: Iterable[DraftPiece] = ()) -> None:
         """Replace a range by these pieces, which lie in it."""
         span = self._span(start, end)
         old = self.pieces[span]
-        before = [one.within(0, start) for one in old[:1] if one.start < start]
-        after = [one.within(end, one.end) for one in old[-1:] if one.end > end]
+        before = [piece.within(0, start) for piece in old[:1] if piece.start < start]
+        after = [piece.within(end, piece.end) for piece in old[-1:] if piece.end > end]
         self.pieces[span] = [*before, *pieces, *after]
 
     def resize(self, size: int) -> None:
@@ -56,39 +63,39 @@ class Draft:
         self.size = size
         self.lacks_base &= size > 0
 
-    def shift(self, start: int, by: int) -> None:
-        """Move everything from `start` on."""
-        self.put(min(start, start + by), self.size, self.between(start, self.size, by))
-        self.size += by
+    def shift(self, start: int, distance: int) -> None:
+        """Move all bytes from `start` on by `distance`, which may be negative."""
+        self.put(min(start, start + distance), self.size, self.between(start, self.size, distance))
+        self.size += distance
 
     async def blocks(self, block_bytes: int) -> AsyncIterator[tuple[int, bytes]]:
-        """The offset and the bytes of each aligned block that is not a hole. Unreadable bytes are zeros."""
-        at = 0
-        while rest := self.pieces[self._span(at, self.size)][:1]:
-            start = max(at, rest[0].start - rest[0].start % block_bytes)
-            at = start + block_bytes
-            found = self.between(start, at, -start)
-            block = bytearray(found[-1].end)
-            for one in found:
+        """Yield the offset and the bytes of each aligned block that is not a hole. Unreadable bytes become zeros."""
+        offset = 0
+        while rest := self.pieces[self._span(offset, self.size)][:1]:
+            start = max(offset, rest[0].start - rest[0].start % block_bytes)
+            offset = start + block_bytes
+            pieces = self.between(start, offset, -start)
+            block = bytearray(pieces[-1].end)
+            for piece in pieces:
                 data = None
                 with contextlib.suppress(FsError, ObjectStoreError):
-                    data = await one.read(one.off, one.end - one.start)
+                    data = await piece.read(piece.off, piece.end - piece.start)
                 if data is None:
                     self.is_torn = True
                 else:
-                    block[one.start : one.start + len(data)] = data
+                    block[piece.start : piece.start + len(data)] = data
             yield start, bytes(block)
 
     @property
     def is_own(self) -> bool:
-        """Whether this mount has written all of it."""
-        return all(one.is_own for one in self.pieces)
+        """Whether this mount has written all pieces."""
+        return all(piece.is_own for piece in self.pieces)
 
     @property
     def reason(self) -> str:
         """The text of `why`, plus how the copy differs from the file that its program wrote."""
-        own = sum(one.end - one.start for one in self.pieces if one.is_own)
-        if self.is_torn or (self.lacks_base and own < self.size):
+        own_bytes = sum(piece.end - piece.start for piece in self.pieces if piece.is_own)
+        if self.is_torn or (self.lacks_base and own_bytes < self.size):
             return f"{self.why}; the copy is incomplete, and has zeros for the bytes that could not be read"
         if not self.is_own:
             return f"{self.why}; the copy has the refused writes over the file's current contents"

@@ -38,9 +38,12 @@ _CHUNKS_MAX = FILE_SIZE_MAX // CHUNK_BYTES
 
 
 class FileHooks(NamedTuple):
-    """Callbacks from a file to the data path. `committed` gets the new attributes, the committed slices, the number of bytes
-    that they replaced, and whether appended data was moved to another offset than this mount had assumed.
-    `relieve`: see Compactor."""
+    """Callbacks from a file to the data path.
+
+    `pressed` asks for a flush, because the write buffer is full. `committed` gets the new attributes, the committed slices, the
+    number of bytes that they replaced, and whether appended data was moved to another offset than this mount had assumed. For
+    `relieve`, see Compactor.relieve.
+    """
 
     dirtied: Callable[[StoredFile], None]
     pressed: Callable[[], None]
@@ -72,8 +75,8 @@ class StoredFile:
     @cached_property
     def _writer(self) -> Writer:
         hooks, uploader, budget = self._hooks, self._transfers.uploader, self._budget
-        own = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
-        writer = Writer(self.ino, self._settings, self._service, uploader, budget, own, self._log, self.parent)
+        writer_hooks = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
+        writer = Writer(self.ino, self._settings, self._service, uploader, budget, writer_hooks, self._log, self.parent)
         small, self._small = self._small, None
         if small is not None:
             writer.adopt(small)
@@ -115,7 +118,7 @@ class StoredFile:
     def dirty_bytes(self) -> int:
         if self._small is not None:
             return len(self._small.data)
-        return sum(one.use for one in self._writer.dirty.all_extents())
+        return sum(extent.use for extent in self._writer.dirty.all_extents())
 
     @property
     def is_inline(self) -> bool:
@@ -169,20 +172,22 @@ class StoredFile:
         committed, dirty = self._committed.size, self._writer.dirty
         if offset >= dirty.end and (offset >= committed or dirty.tail is not None):
             return length
-        fresh = 0
+        new_bytes = 0
         for chunk, pos, size in chunk_ranges(offset, length):
             visible = committed - chunk * CHUNK_BYTES
-            for at, count, newer in dirty.ranges(chunk, pos, size):
-                if newer is not None:
+            for start, count, dirty_extent in dirty.ranges(chunk, pos, size):
+                if dirty_extent is not None:
                     continue
-                inside = min(max(visible - at, 0), count)
-                fresh += count - inside
+                inside = min(max(visible - start, 0), count)
+                new_bytes += count - inside
                 if inside and self._committed.is_sparse:
-                    known = self._committed.get(chunk)
-                    if known is None:
+                    chunk_map = self._committed.get(chunk)
+                    if chunk_map is None:
                         return None
-                    fresh += sum(one.length for one in extent_ranges(known.extents, at, inside) if one.extent is None)
-        return fresh
+                    new_bytes += sum(
+                        part.length for part in extent_ranges(chunk_map.extents, start, inside) if part.extent is None
+                    )
+        return new_bytes
 
     async def locate(self, offset: int, length: int) -> None:
         await self._committed.load(offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES)
@@ -207,20 +212,20 @@ class StoredFile:
         except FsError:
             if self._is_displaced:
                 raise
-        found = (self._reader or self._new_reader()).read(offset, size)
-        return found if isinstance(found, (list, tuple)) else await found  # type: ignore[misc]  # nothing else is a sequence
+        parts = (self._reader or self._new_reader()).read(offset, size)
+        return parts if isinstance(parts, (list, tuple)) else await parts  # type: ignore[misc]  # nothing else is a sequence
 
     def unsaved(self) -> Iterator[DraftPiece]:
         dirty = self._writer.dirty
         reader = Reader(self.ino, self._settings, self._transfers, CommittedData(self.ino, self._service), dirty)
 
         async def read(offset: int, size: int) -> bytes:
-            found = reader.read(offset, size)
-            return b"".join(await found if isinstance(found, Awaitable) else found)
+            parts = reader.read(offset, size)
+            return b"".join(await parts if isinstance(parts, Awaitable) else parts)
 
-        for one in dirty.all_extents():
-            start = one.chunk * CHUNK_BYTES + one.pos
-            yield DraftPiece(start, start + one.use, start, read)
+        for extent in dirty.all_extents():
+            start = extent.chunk * CHUNK_BYTES + extent.pos
+            yield DraftPiece(start, start + extent.use, start, read)
 
     async def flush(self) -> Attr | None:
         small = self._small
@@ -236,17 +241,18 @@ class StoredFile:
         log, size = self._log, len(small.data)
         if log is not None:
             log.commits(log.mark, 0)
-        spills, dated = size > self._settings.inline_bytes, small.mtime_ns > small.written_ns
-        done = self._service.commit_here(self.ino, bytes(small.data), small.mtime_ns, small.kill_priv, spills, dated)
-        if done is None:
+        spills = size > self._settings.inline_bytes
+        dated = small.mtime_ns > small.written_ns
+        commit = self._service.commit_here(self.ino, bytes(small.data), small.mtime_ns, small.kill_priv, spills, dated)
+        if commit is None:
             return None
         small.data.clear()
         small.kill_priv = False
         self._budget.give(size)
-        self._committed_now(*done, False)
+        self._committed_now(*commit, False)
         if log is not None:
             log.stored(log.mark)
-        return done[0]
+        return commit[0]
 
     async def truncate(self, size: int) -> None:
         tail = self._writer.dirty.tail
@@ -278,7 +284,11 @@ class StoredFile:
         return self._writer.discard()
 
     def close(self) -> Awaitable[None] | None:
-        """Close the file. If it was only read, leave no reference cycle: a mount collects them rarely, and each keeps 3 kB."""
+        """Close the file.
+
+        A file that was only read must leave no reference cycle, because a mount rarely runs the garbage collector, and each
+        cycle retains 3 kB.
+        """
         self._hooks.closed(self)
         if self._reader is not None:
             self._reader.close()
@@ -300,9 +310,9 @@ class StoredFile:
                 await self._committed.load(chunk, chunk + 63)
                 continue  # anything may have changed
             end = min(CHUNK_BYTES, self.size - chunk * CHUNK_BYTES)
-            for at, is_data in _kinds(self._committed, self._writer.dirty, chunk, pos, end):
+            for start, is_data in _data_and_holes(self._committed, self._writer.dirty, chunk, pos, end):
                 if is_data == want_data:
-                    return chunk * CHUNK_BYTES + at
+                    return chunk * CHUNK_BYTES + start
             chunk += 1
             if want_data and self._committed.get(chunk) is None:  # a sparse file may have too many empty chunks to check each
                 stored = await self._committed.next_chunk(chunk) if chunk * CHUNK_BYTES < self._committed.size else _CHUNKS_MAX
@@ -313,22 +323,22 @@ class StoredFile:
         return self.size  # every file ends with a hole
 
     def forget_maps(self) -> None:
-        """The contents are unchanged but stored elsewhere: drop the maps."""
+        """Drop the chunk maps, after a compaction has moved the contents to other slices."""
         self._committed.drop(self._committed.version)
 
     def _committed_now(self, attr: Attr, slices: Sequence[SliceToCommit], moved: bool) -> None:
         is_append = moved or slices[0].chunk * CHUNK_BYTES + slices[0].pos == self._committed.size
-        replaced = sum([one.length for one in slices]) - self._committed.apply_commit(attr)
+        replaced = sum([new.length for new in slices]) - self._committed.apply_commit(attr)
         self._hooks.committed(attr, slices, 0 if is_append else max(replaced, 0), moved)  # `replaced` is rounded
 
 
-def _kinds(committed: CommittedData, dirty: DirtyFile, chunk: int, pos: int, end: int) -> Iterator[tuple[int, bool]]:
+def _data_and_holes(committed: CommittedData, dirty: DirtyFile, chunk: int, pos: int, end: int) -> Iterator[tuple[int, bool]]:
     """Yield the start of each range in a chunk, and whether it is data. Unwritten ranges are holes, even if allocated."""
-    known = committed.get(chunk)
+    chunk_map = committed.get(chunk)
     visible = committed.size - chunk * CHUNK_BYTES
-    for at, length, newer in dirty.ranges(chunk, pos, end - pos):
-        if newer is not None:
-            yield at, True
+    for range_pos, length, dirty_extent in dirty.ranges(chunk, pos, end - pos):
+        if dirty_extent is not None:
+            yield range_pos, True
             continue
-        for start, _, extent, _ in extent_ranges(known.extents if known else (), at, length):
+        for start, _, extent, _ in extent_ranges(chunk_map.extents if chunk_map else (), range_pos, length):
             yield start, extent is not None and extent.slice != ZEROS and start < visible

@@ -39,17 +39,17 @@ class Keyring:
         self._source = source
         self._clock = clock
         self._encryption = Encryption()
-        self._opened: dict[str, bytes] = {}
+        self._unwrapped: dict[str, bytes] = {}
         self._lock = threading.Lock()
         self._retry_s = -math.inf
-        self._why = "the key has not been read yet"
+        self._missing_key_reason = "the key has not been read yet"
         self._uuid = settings.uuid
         self.follow(settings, may_go_back=True)
 
     @property
     def data_keys(self) -> Mapping[str, bytes]:
         """The unwrapped data keys by id, oldest first."""
-        return self._opened
+        return self._unwrapped
 
     @property
     def first_slice(self) -> int:
@@ -57,12 +57,15 @@ class Keyring:
         return (self._encryption.data_keys[-1].first.get(self._uuid) or 0) if self._encryption.data_keys else 0
 
     def is_outdated(self, block: BlockId) -> bool:
-        """Whether a block lacks the newest data key."""
+        """Return whether a block is not encrypted with the newest data key."""
         return self._encryption.key_of(block.volume, block.slice) is not self._encryption.data_keys[-1]
 
     def follow(self, settings: VolumeSettings, *, may_go_back: bool = False) -> None:
-        """Use these settings from now on. Never blocks. Encryption cannot be switched off, and older keys, as from a mirror
-        that lags, count only with `may_go_back`."""
+        """Use these settings from now on. Never blocks.
+
+        Encryption cannot be switched off. Settings with older keys, as from a lagging mirror, are accepted only with
+        `may_go_back`.
+        """
         self.codec.compression = settings.compression
         if settings.encryption is not None and (may_go_back or settings.encryption.serial >= self._encryption.serial):
             self._encryption = settings.encryption
@@ -83,32 +86,32 @@ class Keyring:
                 "a key is given, but the volume is not encrypted. Leave the key out, or run `keelfs volume key enable`"
             )
         else:
-            self._opened = self._opened | encryption.unwrap(self._source.read(), self._source)
+            self._unwrapped = self._unwrapped | encryption.unwrap(self._source.read(), self._source)
 
     def _data_key(self, block: BlockId) -> bytes | None:
-        wanted = self._encryption.key_of(block.volume, block.slice)
-        return None if wanted is None else self._key_by_id(wanted.id)
+        key = self._encryption.key_of(block.volume, block.slice)
+        return None if key is None else self._key_by_id(key.id)
 
-    def _key_by_id(self, wanted: str) -> bytes:
-        if wanted not in self._opened:
-            if all(one.id != wanted for one in self._encryption.data_keys):
-                raise FsError(errno.ENOKEY, f"the volume's settings have no data key {wanted}")
+    def _key_by_id(self, key_id: str) -> bytes:
+        if key_id not in self._unwrapped:
+            if all(key.id != key_id for key in self._encryption.data_keys):
+                raise FsError(errno.ENOKEY, f"the volume's settings have no data key {key_id}")
             if not _on_event_loop():
-                self._unlock_again(wanted)
-            if wanted not in self._opened:
-                raise FsError(errno.ENOKEY, self._why)
-        return self._opened[wanted]
+                self._unlock_again(key_id)
+            if key_id not in self._unwrapped:
+                raise FsError(errno.ENOKEY, self._missing_key_reason)
+        return self._unwrapped[key_id]
 
-    def _unlock_again(self, wanted: str) -> None:
+    def _unlock_again(self, key_id: str) -> None:
         with self._lock:
-            if wanted in self._opened or self._clock() < self._retry_s:
+            if key_id in self._unwrapped or self._clock() < self._retry_s:
                 return
             try:
                 self.unlock()
             except KeyUnusable as error:
-                self._retry_s, self._why = self._clock() + _RETRY_S, str(error)
-                _log.error("a block's key is missing", why=self._why)
-            self.codec.lacks_key = wanted not in self._opened
+                self._retry_s, self._missing_key_reason = self._clock() + _RETRY_S, str(error)
+                _log.error("a block's key is missing", why=self._missing_key_reason)
+            self.codec.lacks_key = key_id not in self._unwrapped
 
 
 async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyring:
@@ -120,7 +123,8 @@ async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyrin
         # A restored or promoted cluster may never have had the newest key. It has none of this mount's slice numbers either.
         keyring.follow(attachment.settings, may_go_back=not meta.session_id or attachment.cluster != cluster)
         cluster = attachment.cluster
-        # New data gets the newest key, and a number that the end of a move to another store does not refuse.
+        # Skip old slice numbers, so that new data gets the newest key, and is not refused when a move to another store
+        # completes.
         meta.slice_ids.skip_to(max(keyring.first_slice, attachment.settings.store_since))
 
     meta.events.attached.subscribe(follow)

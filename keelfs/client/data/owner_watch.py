@@ -1,7 +1,7 @@
 """Reads the volume's ownership records while a client may write, and reports a foreign one to the leader.
 
-The leader then refuses this client's changes (metaserver/data/store_watch.py). It reads the records itself, but may lack the
-store's keys. A store that does not answer, or has no record, changes nothing.
+The leader then refuses this client's changes (metaserver/data/store_watch.py). The leader also reads the records itself, but
+may lack the store's credentials. If the store does not answer or has no record, the last result stands.
 """
 
 from __future__ import annotations
@@ -31,25 +31,28 @@ _log = get_logger(__name__)
 async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None:
     """Check the store's ownership records and report a foreign owner to the leader, until cancelled."""
     foreign: pb.StoreOwner | None = None
-    looking: asyncio.Future[list[pb.StoreOwner | None]] | None = None
+    reading: asyncio.Future[list[pb.StoreOwner | None]] | None = None
     while True:
-        await asyncio.sleep(INTERVAL_S if foreign is None and looking is None else REPORTING_S)
-        settings, before = meta.settings, foreign
+        await asyncio.sleep(INTERVAL_S if foreign is None and reading is None else REPORTING_S)
+        settings, previous = meta.settings, foreign
         if settings.data_access is DataAccess.PRESIGNED or settings.mirror_store:
             foreign = None  # this client cannot read the record
         else:
             owner_id = ownership.OwnerId(meta.attachment.cluster, settings.uuid)
-            looking = looking or in_daemon_thread(partial(read_owners, store, settings.objects(volume).owned(), owner_id))
-            if (await asyncio.wait([looking], timeout=REPORTING_S))[0]:
-                found, looking = looking.result(), None
-                foreign = next((one for one in found if one is not None), None) if found else foreign
-        if foreign is not None and before is None:
+            reading = reading or in_daemon_thread(partial(read_owners, store, settings.objects(volume).owned(), owner_id))
+            done, _ = await asyncio.wait([reading], timeout=REPORTING_S)
+            if done:
+                owners = reading.result()
+                reading = None
+                if owners:
+                    foreign = next((owner for owner in owners if owner is not None), None)
+        if foreign is not None and previous is None:
             _log.error(
                 "the volume's store was adopted by another owner, so writes are refused",
                 cluster=foreign.cluster,
                 volume=foreign.name,
             )
-        if foreign is not None or before is not None:
+        if foreign is not None or previous is not None:
             with contextlib.suppress(FsError):  # the session has ended, and its report with it
                 await meta.read(pb.Request(report_owner=foreign or pb.StoreOwner()))
 

@@ -18,7 +18,8 @@ _RECENT_FETCHES: Final = 32
 _INCOMPLETE_MAX: Final = 8
 #: Unless reads are scattered, a pack is fetched whole after this many recent fetches of its files.
 _RANGED_MAX: Final = 3
-#: A program that reads two files of one pack in a row is probably reading a tree. So many further packs are fetched whole.
+#: A program that reads two files of one pack in a row is probably reading a tree. This many further packs are then fetched
+#: whole.
 PACKS_PREFETCHED: Final = 8
 
 

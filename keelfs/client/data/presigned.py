@@ -1,4 +1,4 @@
-"""An object store without keys: it uses the URLs that the mount has received (blocks/url_source.py).
+"""An object store without credentials: it uses the URLs that the mount has received (blocks/url_source.py).
 
 A block has one URL for each store of its volume. As in tiered_store.py, a read tries them in turn, a store that has failed is
 tried last for a while, and an object is missing only if all stores say so.
@@ -33,10 +33,10 @@ _AVOID_S: Final = 10.0
 class PresignedStore:
     """An ObjectStore with SecondCopies, for blocks only. Raises UrlNeeded if a URL is missing, expired or refused."""
 
-    def __init__(self, written: Sequence[str], source: UrlSource) -> None:
-        """`written`: the URLs of the stores that get uploads, with the volume's own store last."""
-        self.url = written[-1]
-        self._written = written
+    def __init__(self, upload_stores: Sequence[str], source: UrlSource) -> None:
+        """`upload_stores` are the URLs of the stores that receive uploads, with the volume's own store last."""
+        self.url = upload_stores[-1]
+        self._upload_stores = upload_stores
         self._source = source
         self._client = UrlClient()
         self._avoid_until_s: dict[int, float] = {}  # by the position of a store's URL
@@ -44,14 +44,17 @@ class PresignedStore:
     def put(self, key: str, parts: Iterable[Buffer]) -> None:
         urls, body = self._urls(key, writing=True), list(parts)
         try:
-            for at, (put, get) in enumerate(zip(urls.put, urls.get, strict=False)):
+            for index, (put, get) in enumerate(zip(urls.put, urls.get, strict=False)):
                 # The server may know of a second store before the mount does.
-                store, name = (self._written[-1], urls.storage_class) if at == len(urls.put) - 1 else (self._written[0], "")
-                headers = BucketUrl.of(store).put_headers(sum(map(len, body)), name)
+                if index == len(urls.put) - 1:
+                    store, storage_class = self._upload_stores[-1], urls.storage_class
+                else:
+                    store, storage_class = self._upload_stores[0], ""
+                headers = BucketUrl.of(store).put_headers(sum(map(len, body)), storage_class)
                 # The object exists if the answer to an earlier attempt was lost.
                 is_new = self._client.put(put, key, body, headers, get)
-                if not is_new and (found := self._client.get(get, key)) != joined(body):
-                    raise ObjectExists(key, found)
+                if not is_new and (existing := self._client.get(get, key)) != joined(body):
+                    raise ObjectExists(key, existing)
         except ObjectDenied as error:
             raise self._refused(urls, error) from error
 
@@ -96,19 +99,19 @@ class PresignedStore:
 
     def _order(self, urls: Urls) -> Sequence[int]:
         now_s = time.monotonic()
-        return sorted(range(len(urls.get)), key=lambda at: self._avoid_until_s.get(at, 0.0) > now_s)
+        return sorted(range(len(urls.get)), key=lambda index: self._avoid_until_s.get(index, 0.0) > now_s)
 
     def _get(self, urls: Urls, order: Sequence[int], key: str, offset: int, length: int | None) -> Buffer:
         failure: ObjectStoreError | None = None
-        for at in order:
+        for index in order:
             try:
-                return self._client.get(urls.get[at], key, offset, length)
+                return self._client.get(urls.get[index], key, offset, length)
             except ObjectMissing:
                 continue
             except ObjectArchived as error:  # this store works, and another one may have a readable copy
                 failure = failure or error
             except ObjectStoreError as error:
-                self._avoid_until_s[at] = time.monotonic() + _AVOID_S
+                self._avoid_until_s[index] = time.monotonic() + _AVOID_S
                 if failure is None or not failure.transient:
                     failure = error
         if isinstance(failure, ObjectDenied):
@@ -118,5 +121,5 @@ class PresignedStore:
     def _refused(self, urls: Urls, error: ObjectDenied) -> ObjectStoreError:
         """Mark URLs as refused, and return an error that causes a retry: they may have expired, or the keys may be new."""
         urls.is_refused = True
-        why = f"{error}; check the keys and the clock of the metadata server"
-        return ObjectStoreError(why, transient=True) if isinstance(error, KeysRefused) else UrlNeeded(why)
+        message = f"{error}; check the keys and the clock of the metadata server"
+        return ObjectStoreError(message, transient=True) if isinstance(error, KeysRefused) else UrlNeeded(message)

@@ -20,12 +20,12 @@ from typing import Final
 from keelfs.base.bounded import BoundedMap
 from keelfs.client.blocks.fair_shares import USER, HeldByUser
 
-_STREAMS_MAX: Final = 256  # of one file
+_STREAMS_MAX: Final = 256  # per file
 _TOLERANCE_SHIFT: Final = 21  # a read within 2 MiB of a stream's `next` belongs to it
 _UNIT_MIN: Final = 256 << 10
-#: A stream is at most this many times as far ahead as it has read. So a program that stops early wastes little.
-_TRUST: Final = 4
-#: A stream that has not advanced for so long gives up its share.
+#: Read-ahead is at most this multiple of what the stream has read, so a program that stops early wastes little.
+_AHEAD_FACTOR: Final = 4
+#: A stream that has not advanced for this long gives up its share.
 _IDLE_S: Final = 10.0
 
 
@@ -54,7 +54,9 @@ class Streams:
 
     def note(self, offset: int, size: int) -> ReadStream | None:
         """Record a read. Returns the stream that it belongs to, or None if it looks random."""
-        streams, near, end = self._by_position, offset >> _TOLERANCE_SHIFT, offset + size
+        streams = self._by_position
+        near = offset >> _TOLERANCE_SHIFT
+        end = offset + size
         for position in (near, near + 1, near - 1):
             stream = streams.get(position)
             if stream is not None and abs(offset - stream.next) <= 1 << _TOLERANCE_SHIFT:
@@ -70,22 +72,28 @@ class Streams:
                         del streams[position]
                         streams.put(end >> _TOLERANCE_SHIFT, stream)
                 return stream if stream.continued or not offset else None
-        streams.put(end >> _TOLERANCE_SHIFT, fresh := ReadStream(offset, end))
-        return None if offset else fresh
+        streams.put(end >> _TOLERANCE_SHIFT, new_stream := ReadStream(offset, end))
+        return None if offset else new_stream
 
     def stop_of(self, stream: ReadStream, size: int) -> int:
-        """Where a stream will probably stop, in a file of `size` bytes. Forgets the beginnings that it has passed."""
+        """Return the offset at which a stream will probably stop: where the next stream began, or at the file's `size`.
+
+        Beginnings that the stream has already passed are forgotten.
+        """
         beginnings = self._beginnings
-        at = bisect_right(beginnings, stream.began)
-        del beginnings[at : bisect_left(beginnings, stream.next)]
-        return min(beginnings[at], size) if at < len(beginnings) else size
+        index = bisect_right(beginnings, stream.began)
+        del beginnings[index : bisect_left(beginnings, stream.next)]
+        return min(beginnings[index], size) if index < len(beginnings) else size
 
     def all(self) -> Iterable[ReadStream]:
         return self._by_position.values()
 
 
 class ReadAhead:
-    """Divides the memory among users, and then their streams. `capacity`: its present bytes. `clock`: monotonic seconds."""
+    """Divides the read-ahead memory among users, and each user's share among that user's streams.
+
+    `capacity` returns the current size of that memory in bytes. `clock` returns monotonic seconds.
+    """
 
     def __init__(self, block_bytes: int, window_max: int, capacity: Callable[[], int], clock: Callable[[], float]) -> None:
         self._block_bytes = block_bytes
@@ -93,32 +101,37 @@ class ReadAhead:
         self._capacity = capacity
         self._clock = clock
         self._active_s: OrderedDict[ReadStream, float] = OrderedDict()  # when each has last advanced, oldest first
-        self._streams = HeldByUser()  # the active ones
+        self._streams = HeldByUser()  # the number of active streams
         self._reserved = 0
 
     def plan(self, stream: ReadStream, offset: int, stop: int, *, waits: bool) -> tuple[int, int]:
-        """Start and end of what to fetch now; there may be nothing between them. `offset`: of the stream's last read.
-        `waits`: that read cannot be answered at once. `stop`: see Streams.stop_of. The caller rounds up to `stream.unit`."""
+        """Return the start and the end of the range to prefetch now, which may be empty. The caller rounds it up to
+        `stream.unit`.
+
+        `offset` is that of the stream's last read, and `waits` is true if that read cannot be answered at once. `stop` comes
+        from Streams.stop_of.
+        """
         if stream.next >= stop:  # also the only read of a small file
             self.end((stream,))
             stream.unit = stream.unit or self._block_bytes
             return stop, stop
         self._renew(stream)
-        capacity, parts = self._capacity(), len(self._streams) * self._streams[stream.user]
-        # An equal part of the memory, as far as the other streams have given it back.
+        capacity = self._capacity()
+        parts = len(self._streams) * self._streams[stream.user]
+        # The stream gets an equal share, but not memory that other streams still hold.
         share = min(capacity // parts, capacity - self._reserved + stream.reserved)
         # Two units must fit: the one that is being read, and the next.
         unit = min(self._block_bytes, max(_UNIT_MIN, 1 << max(share // 2, 1).bit_length() - 1))
         window = max(2 * stream.window if waits else stream.window, unit)
         window = min(window, max(share - unit, unit), max(self._window_max // parts, 2 * unit))
-        # The stream gives memory back only as it reads on.
+        # Its reservation shrinks only as it consumes what was prefetched.
         reserved = min(max(window + unit, stream.reserved - (stream.next - stream.planned_at)), stop - offset)
         self._reserved += reserved - stream.reserved
         start = max(stream.fetched_to, offset) if stream.fetched_to else offset - offset % unit
-        end = min(stream.next + min(window, _TRUST * stream.continued), stop)
+        end = min(stream.next + min(window, _AHEAD_FACTOR * stream.continued), stop)
         stream.unit, stream.window, stream.reserved = unit, window, reserved
         stream.planned_at, stream.fetched_to = stream.next, max(end, stream.fetched_to)
-        stream.plan_at = stream.next + min(unit, _TRUST * stream.continued)
+        stream.plan_at = stream.next + min(unit, _AHEAD_FACTOR * stream.continued)
         return start, end
 
     def end(self, streams: Iterable[ReadStream]) -> None:

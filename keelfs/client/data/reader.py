@@ -1,4 +1,4 @@
-"""The read path: this mount's dirty data first, then committed data from the nearest place that has its blocks.
+"""The read path: this mount's dirty data first, then committed data from the nearest tier that has its blocks.
 
 A read is laid out in one step without waiting: dirty bytes are copied, holes become zeros, inline data comes from the chunk
 map, and blocks from memory. If nothing is missing, the read is answered at once. Otherwise it waits for the
@@ -38,16 +38,17 @@ from keelfs.objects.slices import CHUNK_BYTES, ZEROS, SliceExtent
 _ZEROS: Final = memoryview(bytes(1 << 20))
 #: If one read needs this many separate segments of a block, the whole block is fetched.
 _SEGMENTS_MAX: Final = 4
-#: A read of this size fetches whole blocks also at its ends: its neighbours will need the rest. The kernel's are shorter.
+#: A read of at least this size fetches whole blocks even at its ends, because adjacent reads will need the rest. The kernel's
+#: reads are always shorter.
 _LONG_BYTES: Final = 4 << 20
-#: Programs and shared libraries are mapped and read by page faults, each of which would wait for its own block.
+#: Small ELF files are prefetched whole. They are mapped and read by page faults, each of which would wait for its own block.
 _ELF: Final = b"\x7fELF"
 _ELF_BYTES_MAX: Final = 32 << 20
 
 _log = get_logger(__name__)
 
 
-class _Wanted(NamedTuple):
+class _Missing(NamedTuple):
     """A range of a block that must be fetched."""
 
     ref: BlockRef
@@ -96,24 +97,24 @@ class Reader:
         if size <= 0:
             return ()
         stream = self._streams.note(offset, size)
-        parts: list[Buffer | _Wanted] | None
+        parts: list[Buffer | _Missing] | None
         try:
             parts = self._lay_out(offset, size, committed)
         except (_MapUnknown, _NotDecrypted):
             parts = None
-        if parts is None or _Wanted in map(type, parts):
+        if parts is None or _Missing in map(type, parts):
             return self._wait(offset, size, stream, parts)
         if stream is not None and stream.plan_at <= stream.next < end:
             self._prefetch(stream, offset, waits=False)
-        return parts  # type: ignore[return-value]  # no _Wanted is left
+        return parts  # type: ignore[return-value]  # no _Missing is left
 
     def close(self) -> None:
         self._ahead.end(self._streams.all())
 
     async def _wait(
-        self, offset: int, size: int, stream: ReadStream | None, parts: list[Buffer | _Wanted] | None
+        self, offset: int, size: int, stream: ReadStream | None, parts: list[Buffer | _Missing] | None
     ) -> Sequence[Buffer]:
-        missed = ""
+        last_missing_key = ""
         while True:
             if parts is None:
                 committed = self._stored.size
@@ -125,8 +126,8 @@ class Reader:
                 except _MapUnknown as unknown:
                     await self._stored.load(unknown.chunk, (offset + size - 1) // CHUNK_BYTES)
                     continue
-                except _NotDecrypted as waiting:
-                    await self._codec.await_inline(waiting.stored)
+                except _NotDecrypted as encrypted:
+                    await self._codec.await_inline(encrypted.stored)
                     continue
             unit = self._block_bytes if size >= _LONG_BYTES else 0
             if stream is not None:
@@ -135,10 +136,10 @@ class Reader:
             try:
                 filled = await self._fill(parts, unit)
             except ObjectMissing as missing:
-                if missing.key == missed:
+                if missing.key == last_missing_key:
                     _log.error("an object of a file is missing", ino=self._ino, key=missing.key)
                     raise FsError(errno.EIO, str(missing)) from missing
-                missed = missing.key
+                last_missing_key = missing.key
                 parts = None
                 self._stored.drop(self._stored.version)
                 continue
@@ -151,25 +152,27 @@ class Reader:
                 self._prefetch(stream, offset, waits=False)
             return filled
 
-    async def _fill(self, parts: list[Buffer | _Wanted], unit: int) -> Sequence[Buffer]:
-        """Replace each _Wanted with its data. `unit`: see BlockSource.read."""
-        if len(parts) == 1 and isinstance(only := parts[0], _Wanted):  # most reads
+    async def _fill(self, parts: list[Buffer | _Missing], unit: int) -> Sequence[Buffer]:
+        """Replace each _Missing with its data. See BlockSource.read for `unit`."""
+        if len(parts) == 1 and isinstance(only := parts[0], _Missing):  # most reads
             return await self._source.read(*only, unit=unit)
-        wanted = [part for part in parts if isinstance(part, _Wanted)]
+        missing = [part for part in parts if isinstance(part, _Missing)]
         # For small ranges scattered over one block, the round trips would cost more than fetching all of it.
-        segments = Counter(ref for ref, _ in {(one.ref, one.start // SEGMENT_BYTES) for one in wanted})
-        units = [unit or self._block_bytes * (segments[one.ref] >= _SEGMENTS_MAX) for one in wanted]
-        found = await asyncio.gather(*[self._source.read(*one, unit=its) for one, its in zip(wanted, units, strict=True)])
-        come = iter(found)
+        segments = Counter(ref for ref, _ in {(part.ref, part.start // SEGMENT_BYTES) for part in missing})
+        units = [unit or self._block_bytes * (segments[part.ref] >= _SEGMENTS_MAX) for part in missing]
+        results = await asyncio.gather(
+            *[self._source.read(*part, unit=part_unit) for part, part_unit in zip(missing, units, strict=True)]
+        )
+        fetched = iter(results)
         filled: list[Buffer] = []
         for part in parts:
-            if isinstance(part, _Wanted):
-                filled += next(come)
+            if isinstance(part, _Missing):
+                filled += next(fetched)
             else:
                 filled.append(part)
         return filled
 
-    def _lay_out(self, offset: int, size: int, committed: int) -> list[Buffer | _Wanted]:
+    def _lay_out(self, offset: int, size: int, committed: int) -> list[Buffer | _Missing]:
         """Divide the range into available bytes and parts to fetch. Raises _MapUnknown, _NotDecrypted."""
         if offset + size <= committed and not self._dirty and (parts := self._in_one_block(offset, size)):
             return parts
@@ -177,45 +180,48 @@ class Reader:
         for chunk, pos, length in chunk_ranges(offset, size):
             visible = committed - chunk * CHUNK_BYTES
             if not self._dirty.touches(chunk):
-                self._committed(parts, chunk, pos, length, visible)
+                self._add_committed(parts, chunk, pos, length, visible)
                 continue
-            for at, amount, dirty in self._dirty.ranges(chunk, pos, length):
+            for start, amount, dirty in self._dirty.ranges(chunk, pos, length):
                 if dirty is None:
-                    self._committed(parts, chunk, at, amount, visible)
+                    self._add_committed(parts, chunk, start, amount, visible)
                 else:
-                    self._of_dirty(parts, dirty, at - dirty.pos, amount)
+                    self._add_dirty(parts, dirty, start - dirty.pos, amount)
         return parts
 
-    def _in_one_block(self, offset: int, size: int) -> list[Buffer | _Wanted]:
-        """Lay out a read quickly if its chunk is one slice and one block has the range, as is usual; otherwise empty."""
+    def _in_one_block(self, offset: int, size: int) -> list[Buffer | _Missing]:
+        """Lay out a read on the fast path, where the chunk has one extent and one block has the range. Otherwise return []."""
         chunk, pos = divmod(offset, CHUNK_BYTES)
-        known = self._stored.get(chunk)
-        if known is None or len(known.extents) != 1:
+        chunk_map = self._stored.get(chunk)
+        if chunk_map is None or len(chunk_map.extents) != 1:
             return []
-        extent_pos, length, slice_id, off, slice_size, is_inline = extent = known.extents[0]
+        extent_pos, length, slice_id, off, slice_size, is_inline = extent = chunk_map.extents[0]
         number, start = divmod(off + pos - extent_pos, self._block_bytes)
         if is_inline or slice_id == ZEROS or not 0 <= pos - extent_pos <= length - size or start + size > self._block_bytes:
             return []
         ref = BlockRef(slice_id, number, min(self._block_bytes, slice_size - number * self._block_bytes))
-        here = self._source.read_now(ref, start, size)
-        return [here or _Wanted(ref, start, size, extent if self._is_packed(extent) else None, FilePosition(self._ino, offset))]
+        cached = self._source.read_now(ref, start, size)
+        if cached:
+            return [cached]
+        packed = extent if self._is_packed(extent) else None
+        return [_Missing(ref, start, size, packed, FilePosition(self._ino, offset))]
 
-    def _committed(self, parts: list[Buffer | _Wanted], chunk: int, pos: int, length: int, visible: int) -> None:
+    def _add_committed(self, parts: list[Buffer | _Missing], chunk: int, pos: int, length: int, visible: int) -> None:
         """Append the committed data of a range in a chunk. Data from `visible` on is ignored."""
         inside = min(length, visible - pos)
         if inside < length:
             if inside > 0:
-                self._committed(parts, chunk, pos, inside, visible)
-            _zeros(parts, length - max(inside, 0))
+                self._add_committed(parts, chunk, pos, inside, visible)
+            _add_zeros(parts, length - max(inside, 0))
             return
-        known = self._stored.get(chunk)
-        if known is None:
+        chunk_map = self._stored.get(chunk)
+        if chunk_map is None:
             raise _MapUnknown(chunk)
-        for _, amount, extent, off in extent_ranges(known.extents, pos, length):
+        for _, amount, extent, off in extent_ranges(chunk_map.extents, pos, length):
             if extent is None or extent.slice == ZEROS:
-                _zeros(parts, amount)
+                _add_zeros(parts, amount)
             elif extent.inline:
-                data = known.inline.get(extent.slice, b"")
+                data = chunk_map.inline.get(extent.slice, b"")
                 try:
                     data = self._codec.inline(data)
                 except FsError:
@@ -224,11 +230,11 @@ class Reader:
                     raise FsError(errno.EIO, f"inline slice {extent.slice} has {len(data)} bytes of {off + amount}")
                 parts.append(memoryview(data)[off : off + amount])
             else:
-                self._of_slice(parts, extent.slice, extent.size, off, amount, extent, chunk)
+                self._add_slice(parts, extent.slice, extent.size, off, amount, extent, chunk)
 
-    def _of_slice(
+    def _add_slice(
         self,
-        parts: list[Buffer | _Wanted],
+        parts: list[Buffer | _Missing],
         slice_id: int,
         size: int,
         off: int,
@@ -236,30 +242,30 @@ class Reader:
         extent: SliceExtent | None = None,
         chunk: int = 0,
     ) -> None:
-        for number, start, amount, whole in block_ranges(size, off, length, self._block_bytes):
-            ref = BlockRef(slice_id, number, whole)
-            here = self._source.read_now(ref, start, amount)
-            if here is not None:
-                parts.append(here)
+        for number, start, amount, block_size in block_ranges(size, off, length, self._block_bytes):
+            ref = BlockRef(slice_id, number, block_size)
+            cached = self._source.read_now(ref, start, amount)
+            if cached is not None:
+                parts.append(cached)
             elif extent is None:
-                parts.append(_Wanted(ref, start, amount, None, None))
+                parts.append(_Missing(ref, start, amount, None, None))
             else:
                 place = FilePosition(
                     self._ino, chunk * CHUNK_BYTES + extent.pos + number * self._block_bytes + start - extent.off
                 )
-                parts.append(_Wanted(ref, start, amount, extent if self._is_packed(extent) else None, place))
+                parts.append(_Missing(ref, start, amount, extent if self._is_packed(extent) else None, place))
 
     def _is_packed(self, extent: SliceExtent) -> bool:
         """Whether the extent is in one block that mostly holds other data than this file's."""
         return 2 * self._stored.size < extent.size <= self._block_bytes
 
-    def _of_dirty(self, parts: list[Buffer | _Wanted], dirty: DirtyExtent, off: int, length: int) -> None:
+    def _add_dirty(self, parts: list[Buffer | _Missing], dirty: DirtyExtent, off: int, length: int) -> None:
         """Append dirty data: copied, because the next write may change it, or from the store if it is already uploaded."""
         for number, start, amount, _ in block_ranges(dirty.length, off, length, self._block_bytes):
             block = dirty.block(number)
             if block is None:
                 carrier = dirty.carrier
-                self._of_slice(parts, carrier.slice, carrier.size, dirty.off + number * self._block_bytes + start, amount)
+                self._add_slice(parts, carrier.slice, carrier.size, dirty.off + number * self._block_bytes + start, amount)
             else:
                 with memoryview(block) as view:
                     parts.append(bytes(view[start : start + amount]))
@@ -267,16 +273,16 @@ class Reader:
     def _prefetch(self, stream: ReadStream, offset: int, *, waits: bool) -> None:
         start, end = self._ahead.plan(stream, offset, self._streams.stop_of(stream, self._stored.size), waits=waits)
         for chunk, pos, length in chunk_ranges(start, max(end - start, 0)):
-            known = self._stored.get(chunk)
-            if known is None:
+            chunk_map = self._stored.get(chunk)
+            if chunk_map is None:
                 stream.fetched_to = chunk * CHUNK_BYTES + pos
                 if self._mapping is None or self._mapping.done():
                     self._mapping = self._source.background.start(self._map_ahead(chunk))
                 return
-            for at, amount, extent, off in extent_ranges(known.extents, pos, length):
+            for range_pos, amount, extent, off in extent_ranges(chunk_map.extents, pos, length):
                 if extent is None or extent.inline or extent.slice == ZEROS or self._is_packed(extent):
                     continue
-                place = FilePosition(self._ino, chunk * CHUNK_BYTES + at)
+                place = FilePosition(self._ino, chunk * CHUNK_BYTES + range_pos)
                 for number, first, count, size in block_ranges(extent.size, off, amount, self._block_bytes):
                     span = BlockSpan(first, first + count).widened(stream.unit, size)._replace(start=first)
                     self._source.prefetch(BlockRef(extent.slice, number, size), span, place)
@@ -286,8 +292,8 @@ class Reader:
             await self._stored.load(chunk, chunk)
 
 
-def _zeros(parts: list[Buffer | _Wanted], length: int) -> None:
+def _add_zeros(parts: list[Buffer | _Missing], length: int) -> None:
     while length > 0:
-        take = min(length, len(_ZEROS))
-        parts.append(_ZEROS[:take])
-        length -= take
+        count = min(length, len(_ZEROS))
+        parts.append(_ZEROS[:count])
+        length -= count

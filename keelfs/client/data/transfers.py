@@ -33,8 +33,11 @@ _SPARE_THREADS: Final = 16
 
 
 class Transfers:
-    """The parts that move blocks. `missed` is told of each fetch that the disk cache cannot answer. `workers` replaces all
-    threads but the cache's. `shares`: those of the client's first volume, whose memory and rates these use."""
+    """The components that move a volume's blocks.
+
+    `missed` is called for each fetch that the disk cache cannot answer. `workers` replaces all thread pools except the cache's.
+    For an attached volume, `shares` is the Transfers of the client's first volume, whose memory and rate limits it shares.
+    """
 
     def __init__(
         self,
@@ -52,9 +55,11 @@ class Transfers:
         self._cache, self._group, self._block_bytes = cache, group, settings.block_bytes
         self._codec = settings.codec
         self._requests: list[StoreRequests] = []
-        down, up = FairPace(settings.store.download_bytes_per_s, clock), FairPace(settings.store.upload_bytes_per_s, clock)
-        memory, dirty_bytes_max = BlockMemory(settings.buffer_bytes), settings.dirty_bytes_max
-        if group is not None:  # it serves other members already, within the same limits
+        down = FairPace(settings.store.download_bytes_per_s, clock)
+        up = FairPace(settings.store.upload_bytes_per_s, clock)
+        memory = BlockMemory(settings.buffer_bytes)
+        dirty_bytes_max = settings.dirty_bytes_max
+        if group is not None:  # share the limits within which the group already serves other members
             down, memory = group.download, group.memory.whole
             dirty_bytes_max = min(dirty_bytes_max, settings.buffer_bytes - group.memory.limit_bytes)
         if shares is not None:
@@ -73,12 +78,12 @@ class Transfers:
             else BorrowedBudget(shares.budget, memory, 2 * settings.block_bytes)
         )
         self.read_ahead = ReadAhead(settings.block_bytes, settings.window_bytes_max, self._memory_for_read_ahead, clock.time)
-        self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
+        self.fetches, self.uploads = Waits(), Waits()  # these exclude compaction
 
         self._store = StoreTier(store, settings, requests("fetch", settings.requests_max, down), urls)
         tier: Tier = self._store
         if group is not None:
-            from keelfs.client.group.tier import GroupTier  # here: most mounts need none of its imports
+            from keelfs.client.group.tier import GroupTier  # imported late, because most mounts do not need it
 
             tier = GroupTier(group, tier)
         self._disk = None if cache is None else DiskTier(cache, tier, settings, memory, clock, missed)
@@ -122,8 +127,8 @@ class Transfers:
             "dirty_bytes": self.budget.used,
             "dirty_bytes_peak": self.budget.peak,
             "uploaded_bytes": self.uploader.uploaded_bytes + self.pack_uploader.uploaded_bytes,
-            "store_retries": sum(one.retries for one in requests),
-            "store_hedged": sum(one.hedged for one in requests),
+            "store_retries": sum(sender.retries for sender in requests),
+            "store_hedged": sum(sender.hedged for sender in requests),
             "memory_bytes": self._memory.used,
             "memory_hits": self.source.memory_hits,
             "memory_misses": self.source.memory_misses,
@@ -140,8 +145,8 @@ class Transfers:
 
     def _memory_for_read_ahead(self) -> int:
         """The memory for read-ahead. The rest is for new streams, random reads, disk cache writes and connections."""
-        taken = self.budget.used + (self._group.memory.used if self._group else 0)
-        return max(self._memory.limit_bytes - taken, 0) * 2 // 3
+        used_bytes = self.budget.used + (self._group.memory.used if self._group else 0)
+        return max(self._memory.limit_bytes - used_bytes, 0) * 2 // 3
 
     async def _stored(self, ref: BlockRef, encoded: Encoded) -> None:
         """Offer an uploaded block to the caches. Full blocks skip the disk cache: their writer rarely reads them."""

@@ -53,14 +53,14 @@ def upload_failure(error: Exception) -> FsError:
 
 
 class Encoded(NamedTuple):
-    """A block's object."""
+    """An encoded block, as it is stored in its object."""
 
     data: Buffer
     proof: Proof
 
 
 class Uploader:
-    """Uploads blocks. `stored` is told of each object that the store has taken, so that a cache can keep it."""
+    """Uploads blocks. It calls `stored` after each successful upload, so that a cache can keep the object."""
 
     def __init__(
         self,
@@ -93,9 +93,13 @@ class Uploader:
         backing: memoryview | None = None,
         storage_class: str = "",
     ) -> bytes:
-        """Make a block durable, and return its digest for the commit. Raises FsError if the store refuses, the deadline
-        has passed, or `given_up` returns true. `backing`: the payload's buffer, if the object's trailer fits behind it."""
-        ref, wait = BlockRef(slice_id, number, len(payload)), self._waits.begin()
+        """Make a block durable, and return its digest for the commit.
+
+        `backing` is the payload's buffer, if the object's trailer fits behind the payload. Raises FsError if the store refuses,
+        the deadline has passed, or `given_up` returns true.
+        """
+        ref = BlockRef(slice_id, number, len(payload))
+        wait = self._waits.begin()
         key = object_key(self._settings.volume, *ref)
         try:
             encoded = await self._upload(key, ref, payload, backing, given_up, storage_class)
@@ -134,24 +138,28 @@ class Uploader:
         given_up: Callable[[], bool],
         storage_class: str,
     ) -> Encoded:
-        """Encode and upload a block. All attempts send the same bytes, because an earlier one may still arrive. The encoded
-        object may be a second copy of the data, so only a few exist at a time. StoreRequests treats that wait as a queue."""
+        """Encode and upload a block.
+
+        All attempts send the same bytes, because an earlier attempt may still arrive. The encoded object may be a second copy
+        of the data, so `_encoded_turns` limits how many exist at a time. StoreRequests counts the wait for such a turn as time
+        in its queue.
+        """
         encoded: Encoded | None = None
 
         async def attempt() -> Encoded:
             nonlocal encoded
             if encoded is None:
-                await held.enter_async_context(self._encoded_turns.turn())
+                await stack.enter_async_context(self._encoded_turns.turn())
                 if len(payload) < SEGMENT_BYTES and not self._settings.codec.is_encrypted:  # only a thread may read a new key
-                    encoded = self._encode(ref, payload, backing)  # faster than the way to a thread
+                    encoded = self._encode(ref, payload, backing)  # faster than a round trip to a thread
                 else:
                     encoded = await self._requests.workers.run(self._encode, ref, payload, backing)
                 if backing is None or memoryview(encoded.data).obj is not backing.obj:
                     self._memory.reserve(len(encoded.data))
-                    held.callback(self._memory.reserve, -len(encoded.data))
+                    stack.callback(self._memory.reserve, -len(encoded.data))
             return await renewing_urls(partial(self._request, key, ref, payload, encoded, storage_class))
 
-        async with contextlib.AsyncExitStack() as held:
+        async with contextlib.AsyncExitStack() as stack:
             return await self._requests.retried(attempt, given_up)
 
     async def _request(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded, storage_class: str) -> Encoded:
@@ -174,6 +182,6 @@ class Uploader:
             block_id = BlockId(self._settings.uuid, *ref)
             if not self._settings.codec.holds(exists.found, block_id, payload):
                 raise
-            self._store.put(key, (exists.found,))  # for a second store
+            self._store.put(key, (exists.found,))  # a second store may still lack it
             return Encoded(exists.found, prove(exists.found, block_id))
         return encoded

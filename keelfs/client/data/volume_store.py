@@ -1,10 +1,10 @@
 """The object store of a mounted volume. It follows the volume's settings.
 
 The store may change while the volume is mounted: a mirror may get a store of its own, or be promoted and use that. The client
-receives the new settings when it attaches again. From then on every call goes to the new store. A call under way ends at the
+receives the new settings when it attaches again. From then on every call goes to the new store. A running call finishes at the
 old one; if it fails there, the retry goes to the new one.
 
-It follows references, so its callers and their caches see ordinary objects.
+References to foreign objects are resolved here, so callers and their caches see ordinary objects.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ _log = get_logger(__name__)
 
 
 class VolumeStore:
-    """An ObjectStore, with SecondCopies and InPlaceReads. It opens the first store. Raises ObjectStoreError."""
+    """An ObjectStore with SecondCopies and InPlaceReads. The constructor opens the store, and raises ObjectStoreError."""
 
     def __init__(self, settings: VolumeSettings, urls: UrlSource | None = None) -> None:
-        """`urls`: used instead of keys while the settings say so."""
+        """`urls` replaces the store's credentials while the volume's settings select presigned URLs."""
         self.urls = urls
         self.meter: StoreMeter | None = None
         self._settings = settings
-        self._opened = _places(settings)
-        self._now = _open(settings, urls)
-        self._past: list[ObjectStore] = []
+        self._current_config = _store_config(settings)
+        self._current = _open(settings, urls)
+        self._former: list[ObjectStore] = []
         self._lock = threading.Lock()
         self.sources = Sources(settings.sources)
         self._references: BoundedMap[str, Reference] = BoundedMap(_REFERENCES_MAX)  # of blocks that were read in ranges
@@ -61,16 +61,16 @@ class VolumeStore:
             self.urls.clear()
 
     def _store(self) -> ObjectStore:
-        """The current store, which is opened anew when the settings name another. Raises ObjectStoreError."""
-        if self._opened != _places(self._settings):
+        """Return the current store. If the settings name a different one, open it first. Raises ObjectStoreError."""
+        if self._current_config != _store_config(self._settings):
             with self._lock:
                 settings = self._settings
-                if self._opened != (wanted := _places(settings)):
-                    opened = _open(settings, self.urls)
-                    _log.info("the volume's store has changed", store=wanted[0])
-                    self._past.append(self._now)
-                    self._now, self._opened = opened, wanted
-        return self._now
+                if self._current_config != (config := _store_config(settings)):
+                    store = _open(settings, self.urls)
+                    _log.info("the volume's store has changed", store=config[0])
+                    self._former.append(self._current)
+                    self._current, self._current_config = store, config
+        return self._current
 
     def primary(self) -> ObjectStore:
         """The volume's own store, without a fallback to a previous one, and without statistics. Raises ObjectStoreError."""
@@ -84,7 +84,7 @@ class VolumeStore:
 
     @property
     def url(self) -> str:
-        return self._now.url
+        return self._current.url
 
     def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         self._timed("put", lambda: self._store().put(key, parts))
@@ -97,11 +97,11 @@ class VolumeStore:
         return self._followed(key, self._timed("get", lambda: self._get(key, offset, length)), offset, length)
 
     def _get(self, key: str, offset: int, length: int | None) -> Buffer:
-        """Get an object, from the former store if it is missing: a mount that missed a move needs that to set files aside."""
+        """Get an object, and fall back to the former store. A mount that has missed a move needs this to set files aside."""
         try:
             return self._store().get(key, offset, length)
         except ObjectMissing:
-            for store in self._past[-1:]:
+            for store in self._former[-1:]:
                 with contextlib.suppress(ObjectStoreError):
                     return store.get(key, offset, length)
             raise
@@ -114,24 +114,24 @@ class VolumeStore:
 
     def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
         """Read a range of a block from its imported object; None if it has no known reference (see InPlaceReads)."""
-        found = self._references.get(key)
-        if found is None and look and (found := self.reference(key)) is not None:
-            self._references.put(key, found)
-        return None if found is None else self._from_source(found, start, length)
+        target = self._references.get(key)
+        if target is None and look and (target := self.reference(key)) is not None:
+            self._references.put(key, target)
+        return None if target is None else self._from_source(target, start, length)
 
     def reference(self, key: str) -> Reference | None:
-        """What a block's object refers to, if it is a reference."""
+        """Return the reference that a block's object contains, or None if it is an ordinary object."""
         return reference.parse(self.get(key, 0, REFERENCE_BYTES + 1), self._settings.objects("").block(key))
 
     def _followed(self, key: str, data: Buffer, offset: int, length: int | None) -> Buffer:
         if len(data) != REFERENCE_BYTES or offset or length is not None or payload_bytes(key) is None:
             return data
         block_id = self._settings.objects("").block(key)
-        found = reference.parse(data, block_id)
-        return data if found is None else block.encode(self._from_source(found, 0, block_id.size), block_id)
+        target = reference.parse(data, block_id)
+        return data if target is None else block.encode(self._from_source(target, 0, block_id.size), block_id)
 
-    def _from_source(self, found: Reference, start: int, length: int) -> Buffer:
-        return self._timed("get", lambda: self.sources.read(found, start, length)[0])
+    def _from_source(self, target: Reference, start: int, length: int) -> Buffer:
+        return self._timed("get", lambda: self.sources.read(target, start, length)[0])
 
     def size(self, key: str) -> int:
         return self._timed("other", lambda: self._store().size(key))
@@ -147,17 +147,17 @@ class VolumeStore:
 
     def close(self) -> None:
         self.sources.close()
-        for store in (*self._past, self._now):
+        for store in (*self._former, self._current):
             store.close()
 
 
-def _places(settings: VolumeSettings) -> tuple[str, ...]:
+def _store_config(settings: VolumeSettings) -> tuple[str, ...]:
     return settings.store_url, settings.mirror_store, settings.previous_store, settings.data_access
 
 
 def _open(settings: VolumeSettings, urls: UrlSource | None) -> ObjectStore:
     if urls is not None and settings.data_access is DataAccess.PRESIGNED:
-        from keelfs.client.data.presigned import PresignedStore  # here: its libraries take a tenth of a second
+        from keelfs.client.data.presigned import PresignedStore  # imported late, because loading it takes 0.1 s
 
         return PresignedStore([url for url in (settings.mirror_store, settings.store_url) if url], urls)
     block_of = settings.objects("").block  # the volume's own prefix does not matter here

@@ -57,7 +57,7 @@ _log = get_logger(__name__)
 
 
 class WriteLog(Protocol):
-    """Keeps a copy of a writer's dirty data for another process. `mark` stands for all writes so far."""
+    """Keeps a copy of a writer's dirty data for a takeover. `mark` is the log's position after all writes so far."""
 
     mark: int
 
@@ -65,19 +65,26 @@ class WriteLog(Protocol):
         """Record a write. Returns an awaitable if the writer has to wait for buffer space."""
 
     def dated(self, mtime_ns: int) -> None:
-        """Record that the next commit gives the file this time."""
+        """Record the mtime that the next commit will set."""
 
     def commits(self, mark: int, appended_end: int) -> None:
-        """Record that the next commit completes the appends up to an offset or, if that is 0, other writes up to a mark."""
+        """Record what the next commit covers: the appends up to `appended_end` or, if that is 0, the other writes
+        up to `mark`.
+        """
 
     def stored(self, mark: int) -> None:
         """Record that all writes up to a mark are committed or discarded."""
 
 
 class WriterHooks(NamedTuple):
-    """Callbacks of a writer. `dirtied`: the first byte became dirty. `pressed`: the buffer is full, and waiting alone will not
-    empty it. `committed`: called in the step in which committed extents are dropped; the last argument tells whether appended
-    data was stored at another offset than this mount had assumed. `relieve`: see FileData."""
+    """The callbacks of a writer.
+
+    - `dirtied` is called when a clean file becomes dirty.
+    - `pressed` is called when the buffer is full, and waiting alone will not empty it.
+    - `committed` is called in the step that drops the committed extents. Its last argument is true if appended data was stored
+      at another offset than this mount had assumed.
+    - `relieve` is FileData.relieve.
+    """
 
     dirtied: Callable[[], None]
     pressed: Callable[[], None]
@@ -87,7 +94,10 @@ class WriterHooks(NamedTuple):
 
 @dataclass(slots=True)
 class SmallWrites:
-    """Dirty data from offset 0 on, of less than `limit_bytes`, that has no Writer yet. The other fields are as in a Writer."""
+    """The dirty data of a small file that has no Writer yet.
+
+    It starts at offset 0, and is shorter than `limit_bytes`. The other fields mean the same as in Writer.
+    """
 
     limit_bytes: int
     data: bytearray = field(default_factory=bytearray)
@@ -121,14 +131,14 @@ class Writer:
         self._kill_priv = False
         self._failed = False
         self._commits_stopped = False
-        self.has_uploads = False  # ever; the commit of a small file carries its data
+        self.has_uploads = False  # whether any block was ever uploaded; a small file's data travels with its commit
         self._last_attr: Attr | None = None
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
         self.written_ns = 0  # time of the last write
-        self.mtime_ns = 0  # the mtime for the next commit: the same, unless a program has set another one since
+        self.mtime_ns = 0  # for the next commit: `written_ns`, unless a program has set another time since
 
     def adopt(self, small: SmallWrites) -> None:
-        """Begin with data that is already in the budget and in the log. It is less than a block."""
+        """Take over less than a block of data, which is already charged to the budget and recorded in the log."""
         self._budget.take(self.dirty.write(0, 0, memoryview(small.data)))
         self._budget.give(len(small.data))
         self._kill_priv, self.written_ns, self.mtime_ns = small.kill_priv, small.written_ns, small.mtime_ns
@@ -146,10 +156,10 @@ class Writer:
         if pos + len(data) <= CHUNK_BYTES:
             grown = dirty.write(chunk, pos, data, append=append)
         else:
-            grown = done = 0
+            grown = copied = 0
             for chunk, pos, length in chunk_ranges(offset, len(data)):
-                grown += dirty.write(chunk, pos, data[done : done + length], append=append)
-                done += length
+                grown += dirty.write(chunk, pos, data[copied : copied + length], append=append)
+                copied += length
         self._budget.take(grown)
         self.written_ns = self.mtime_ns = self._service.now_ns()
         self._kill_priv = self._kill_priv or kill_priv
@@ -168,19 +178,19 @@ class Writer:
         mark = 0 if self.log is None else self.log.mark
         if not extents:
             return None
-        self._try_failed_again(extents)
+        self._retry_failed_uploads(extents)
         if self.has_uploads:
-            await _uploaded(_carriers(extents))
+            await _wait_for_uploads(_carriers(extents))
         # Shielded: if the caller is interrupted, the answer to the commit must still be awaited, or it would be made twice.
         return await eager.shielded(self._commit(extents, mark))
 
     async def cut(self, size: int) -> None:
-        """Wait for the commit under way, then drop dirty data beyond `size`."""
+        """Wait for a running commit, then drop dirty data beyond `size`."""
         async with self._committing:
-            freed, gone = self.dirty.cut(size)
+            freed, emptied = self.dirty.cut(size)
             self._budget.give(freed)
             self._submit()
-            self._discard(gone)
+            self._discard(emptied)
             self._failed = any(extent.carrier.error for extent in self.dirty.all_extents())
             self.note_if_clean()
 
@@ -197,7 +207,7 @@ class Writer:
         await asyncio.gather(*await self.discard())
 
     async def discard(self) -> list[asyncio.Task[None]]:
-        """Wait for the commit under way, then discard all dirty data. Returns the tasks that delete its objects."""
+        """Wait for a running commit, then discard all dirty data. Returns the tasks that delete its objects."""
         async with self._committing:
             extents = self.dirty.all_extents()
             self.dirty.clear()
@@ -228,7 +238,7 @@ class Writer:
         size = carrier.held(number)
         try:
             if not carrier.slice:
-                await self._number(carrier)
+                await self._assign_slice_id(carrier)
             carrier.digests[number] = await self._put(carrier, number)
             carrier.uploaded(number)
         except Exception as error:  # a flush would wait forever for a block that is neither uploaded nor failed
@@ -256,26 +266,26 @@ class Writer:
             return await put()
         if carrier.storage_class is None:
             carrier.storage_class = await classes.of(self._directory)
-        name = carrier.storage_class
+        storage_class = carrier.storage_class
         try:
-            return await put(name)
+            return await put(storage_class)
         except FsError as error:
-            if not name or not isinstance(error.__cause__, ObjectStoreError) or error.__cause__.transient:
+            if not storage_class or not isinstance(error.__cause__, ObjectStoreError) or error.__cause__.transient:
                 raise
         digest = await put()  # a wrong policy must not lose data
         carrier.storage_class = ""
-        classes.refused(name)
+        classes.refused(storage_class)
         return digest
 
-    async def _number(self, carrier: Carrier) -> None:
+    async def _assign_slice_id(self, carrier: Carrier) -> None:
         """Give the carrier its slice number."""
-        fresh = await self._service.new_slice_id()
+        slice_id = await self._service.new_slice_id()
         if carrier.slice:  # another block of the extent was faster
-            self._service.settled(fresh)
+            self._service.settled(slice_id)
         else:
-            carrier.slice = fresh
+            carrier.slice = slice_id
 
-    def _try_failed_again(self, extents: Sequence[DirtyExtent]) -> None:
+    def _retry_failed_uploads(self, extents: Sequence[DirtyExtent]) -> None:
         if not self._failed:
             return
         for carrier in _carriers(extents):
@@ -296,7 +306,7 @@ class Writer:
     async def _wait_for_buffer(self) -> None:
         """Wait for buffer space. The write has taken effect, so a failed upload is left for the next write or flush."""
         while self._budget.over and not self._failed:
-            if self._budget.whole.idle_is_much:
+            if self._budget.whole.needs_flush:
                 self._hooks.pressed()
             await self._budget.whole.changed()
 
@@ -310,7 +320,7 @@ class Writer:
         return [self._uploader.run_in_background(self._discard_objects(carrier)) for carrier in uploading]
 
     async def _discard_objects(self, carrier: Carrier) -> None:
-        await _uploaded([carrier])
+        await _wait_for_uploads([carrier])
         if carrier.unsure:
             _log.warning("it is unknown whether data was committed; its objects are left to `keelfs gc`", slice=carrier.slice)
         elif carrier.slice:
@@ -322,33 +332,33 @@ class Writer:
     async def _commit(self, extents: Sequence[DirtyExtent], mark: int) -> Attr | None:
         """Commit these extents once they are uploaded. `mark` is the log's mark from when they were closed."""
         async with self._committing:
-            left = [extent for extent in extents if not extent.gone]
-            if len(left) == 1 and left[0].is_inline:  # a small file, the most frequent case
-                await self._store_batch(left, mark, append=left[0].appended)
+            remaining = [extent for extent in extents if not extent.gone]
+            if len(remaining) == 1 and remaining[0].is_inline:  # a small file, the most frequent case
+                await self._store_batch(remaining, mark, append=remaining[0].appended)
             else:
-                await self._durable(left)
-                batches = list(_batches([extent for extent in left if not extent.appended]))
+                await self._wait_until_durable(remaining)
+                batches = list(_batches([extent for extent in remaining if not extent.appended]))
                 for batch in batches:
                     await self._store_batch(batch, mark if batch is batches[-1] else 0, append=False)
-                for batch in _batches([extent for extent in left if extent.appended]):
+                for batch in _batches([extent for extent in remaining if extent.appended]):
                     await self._store_batch(batch, 0, append=True)
             if self.log is not None:
                 self.log.stored(mark if self.dirty else self.log.mark)
             return self._last_attr
 
-    async def _durable(self, extents: Sequence[DirtyExtent]) -> None:
+    async def _wait_until_durable(self, extents: Sequence[DirtyExtent]) -> None:
         while not all(extent.is_durable for extent in extents):
             # An upload failed, or another flush is retrying it.
             for extent in extents:
                 error = extent.carrier.error
                 if error is not None:
                     raise FsError(error.errno, error.detail)
-            await _uploaded(_carriers(extents))
+            await _wait_for_uploads(_carriers(extents))
 
     async def _store_batch(self, batch: Sequence[DirtyExtent], mark: int, *, append: bool) -> None:
         if append and any(extent.unsure for extent in batch):
             raise FsError(errno.EIO, "it is unknown whether the appended data was committed")
-        for left in range(RELIEFS_MAX, -1, -1):
+        for retries_left in range(RELIEFS_MAX, -1, -1):
             if self.log is not None:
                 self.log.commits(mark, batch[-1].chunk * CHUNK_BYTES + batch[-1].end if append else 0)
             try:
@@ -357,23 +367,24 @@ class Writer:
                 if refusal.errno in (errno.E2BIG, errno.EFBIG) and not append and batch[0].chunk != batch[-1].chunk:
                     break
                 # Another mount may just have made room, so the first EFBIG is not final.
-                is_first = refusal.errno == errno.EFBIG and left == RELIEFS_MAX
-                if not left or not (await self._remedy(refusal.errno, batch, append=append) or is_first):
+                is_first = refusal.errno == errno.EFBIG and retries_left == RELIEFS_MAX
+                if not retries_left or not (await self._remedy(refusal.errno, batch, append=append) or is_first):
                     raise
+        # The batch is too much for one commit, so split it by chunks.
         chunks = list({extent.chunk: None for extent in batch})
-        early = set(chunks[: len(chunks) // 2])
-        await self._store_batch([extent for extent in batch if extent.chunk in early], 0, append=False)
-        return await self._store_batch([extent for extent in batch if extent.chunk not in early], mark, append=False)
+        first_half = set(chunks[: len(chunks) // 2])
+        await self._store_batch([extent for extent in batch if extent.chunk in first_half], 0, append=False)
+        return await self._store_batch([extent for extent in batch if extent.chunk not in first_half], mark, append=False)
 
-    async def _remedy(self, number: int, batch: Sequence[DirtyExtent], *, append: bool) -> bool:
-        """Remove the cause of a commit's refusal. False: there is no remedy."""
-        if number == errno.EOPNOTSUPP and any(extent.is_inline for extent in batch):
+    async def _remedy(self, error_number: int, batch: Sequence[DirtyExtent], *, append: bool) -> bool:
+        """Try to remove the cause of a commit's refusal. Return whether the commit should be retried."""
+        if error_number == errno.EOPNOTSUPP and any(extent.is_inline for extent in batch):
             # The data cannot be inline after all: the lease has ended, or the chunk has too much inline data.
             self.dirty.put_in_objects(batch)
             self._submit()
-            await self._durable(batch)
+            await self._wait_until_durable(batch)
             return True
-        if number != errno.EFBIG:
+        if error_number != errno.EFBIG:
             return False
         offset = batch[0].chunk * CHUNK_BYTES
         if append:  # other mounts may have moved the end
@@ -385,7 +396,7 @@ class Writer:
         for extent in batch:
             carrier = extent.carrier
             if not carrier.slice:
-                await self._number(carrier)
+                await self._assign_slice_id(carrier)
             inline = extent.contents() if extent.is_inline else b""
             size = len(inline) or carrier.size
             # The extents of a pack share one slice, whose digests are sent only once.
@@ -424,8 +435,8 @@ def _carriers(extents: Iterable[DirtyExtent]) -> list[Carrier]:
     return list({extent.carrier: None for extent in extents})
 
 
-async def _uploaded(carriers: Iterable[Carrier]) -> None:
-    """Wait for the uploads under way. The carriers tell whether they succeeded."""
+async def _wait_for_uploads(carriers: Iterable[Carrier]) -> None:
+    """Wait for the carriers' running uploads. A failure is recorded in its carrier, not raised."""
     waiting = [task for carrier in carriers for task in carrier.uploads if not task.done()]
     if waiting:
         await asyncio.wait(waiting)
@@ -436,16 +447,16 @@ def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
     batch: list[DirtyExtent] = []
     inline_bytes = 0
     for carrier, group in groupby(extents, key=attrgetter("carrier")):
-        together = list(group)
-        size = sum(extent.use for extent in together if extent.is_inline and not extent.write_back)
+        carrier_extents = list(group)
+        size = sum(extent.use for extent in carrier_extents if extent.is_inline and not extent.write_back)
         size += len(carrier.digests) * DIGEST_BYTES  # they take space in the request, too
-        is_full = len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
+        is_full = len(batch) + len(carrier_extents) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
         # One append may have crossed the end of a chunk. The log needs it in one commit.
-        is_full = is_full and not (together[0].appended and not together[0].pos)
-        if batch and (is_full or batch[0].write_back != together[0].write_back):
+        is_full = is_full and not (carrier_extents[0].appended and not carrier_extents[0].pos)
+        if batch and (is_full or batch[0].write_back != carrier_extents[0].write_back):
             yield batch
             batch, inline_bytes = [], 0
-        batch += together
+        batch += carrier_extents
         inline_bytes += size
     if batch:
         yield batch

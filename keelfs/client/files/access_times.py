@@ -34,7 +34,7 @@ RELATIME: Final = "relatime"
 STRICTATIME: Final = "strictatime"
 NOATIME: Final = "noatime"
 
-#: The interval of the batches of access times, and the longest one for uses.
+#: The interval between reports of access times, and the longest interval between reports for the use map.
 BATCH_S: Final = 1.0
 USES_S: Final = 60.0
 #: How long an unmount waits for the service to accept the last reads.
@@ -47,9 +47,9 @@ class AccessTimes:
     def __init__(self, cache: MetadataCache, policy: str, *, diratime: bool) -> None:
         self._cache = cache
         self._strict = policy == STRICTATIME
-        self._read: dict[int, None] = {}
+        self._unreported: dict[int, None] = {}
         self._last_ns = 0
-        self._alarm = Alarm(self._ring)
+        self._alarm = Alarm(self._on_alarm)
         self.uses: Final = UsedFiles(cache)
         self._uses_due_s: float | None = None  # by the loop's clock
         self._uses_report: asyncio.Task[object] | None = None
@@ -58,7 +58,7 @@ class AccessTimes:
         self.counts_listings = self.counted and diratime
 
     def due(self, attr: Attr) -> bool:
-        """Whether a read of an inode with these attributes counts."""
+        """Return whether a read should update the access time of an inode with these attributes."""
         if attr.inode_flags & NOATIME_FL or not is_live(attr.ino):
             return False
         if self._strict:
@@ -73,32 +73,35 @@ class AccessTimes:
         self._last_ns = now_ns = self._cache.meta.time.now_ns()
         if attr is not None:
             attrs.put(ino, with_atime(attr, now_ns), attrs.tick)
-        if not self._read:
+        if not self._unreported:
             self._alarm.reset(BATCH_S)  # it may be set for the uses, which can wait much longer
-        self._read[ino] = None
-        if len(self._read) >= BATCH_MAX:
-            self._ring()
+        self._unreported[ino] = None
+        if len(self._unreported) >= BATCH_MAX:
+            self._on_alarm()
 
-    def note_unasked(self, ino: int) -> None:
-        """Note a read that the kernel sent no READ for, and invalidate its cached access time, which only a READ drops."""
+    def note_implied_read(self, ino: int) -> None:
+        """Record a read for which the kernel has sent no READ.
+
+        The kernel drops its cached access time only after a READ, so this invalidates it explicitly.
+        """
         self.note(ino)
         if self._cache.kernel is not None:
             self._cache.kernel.invalidate_inode(ino, data=False)
 
-    def note_unasked_if_due(self, ino: int) -> None:
-        """Call `note_unasked` if the cached attributes say that the read counts."""
+    def note_implied_read_if_due(self, ino: int) -> None:
+        """Call `note_implied_read` if the cached attributes show that an update is due."""
         attr = self._cache.attrs.get(ino)
         if self.counted and attr is not None and self.due(attr):
-            self.note_unasked(ino)
+            self.note_implied_read(ino)
 
     def note_if_due(self, ino: int) -> None:
-        """Note a read of the file if the cached attributes say that it counts."""
+        """Record a read of the inode if the cached attributes show that an update is due."""
         attr = self._cache.attrs.get(ino)
         if attr is not None and self.due(attr):
             self.note(ino)
 
     def note_use(self, ino: int, *, is_cached: bool = False) -> None:
-        """Record a read for the use map. `is_cached`: the kernel repeats it without a request until it forgets the inode."""
+        """Record a read for the use map. With `is_cached`, the kernel serves later reads itself until it forgets the inode."""
         if self.uses.note(ino, is_cached) and len(self.uses.unreported.pages) == PAGES_MAX // 2:
             self._report_uses()
         if self._uses_due_s is None:
@@ -117,9 +120,9 @@ class AccessTimes:
         self._alarm.set(self._uses_due_s - now_s)
 
     def close(self) -> None:
-        """Send the remaining reads in the background. Closing waits for that, but not forever."""
+        """Send the remaining reports in the background, and cancel them after CLOSE_S."""
         self._alarm.close()
-        if self._read:
+        if self._unreported:
             self._send()
         if self._uses_report is not None:
             self._uses_report.cancel()
@@ -137,8 +140,8 @@ class AccessTimes:
             if self.uses.unreported:
                 _log.warning("the servers have not recorded this client's last reads; policies may treat those files as unused")
 
-    def _ring(self) -> None:
-        if self._read:
+    def _on_alarm(self) -> None:
+        if self._unreported:
             self._send()
         if self._uses_due_s is not None and self._uses_due_s < asyncio.get_running_loop().time() + BATCH_S:
             self._uses_due_s = None
@@ -152,8 +155,8 @@ class AccessTimes:
             self._uses_report = self._cache.run_in_background(self.uses.report(), "reporting reads")
 
     def _send(self) -> None:
-        reads = pb.NoteReads(inodes=self._read, atime_ns=self._last_ns)
-        self._read = {}
+        reads = pb.NoteReads(inodes=self._unreported, atime_ns=self._last_ns)
+        self._unreported = {}
         self._reporting.add(self._cache.run_in_background(self._send_reads(reads), "reporting access times"))
 
     async def _send_reads(self, reads: pb.NoteReads) -> None:

@@ -52,7 +52,7 @@ from keelfs.protos import wide_times
 
 T = TypeVar("T")
 
-#: Excludes FATTR_FH and FATTR_LOCKOWNER, which describe the request, not the file.
+#: The FATTR_* bits that are sent to the server. FATTR_FH and FATTR_LOCKOWNER describe the request, not the file.
 _SENT: Final = 0xFFF & ~(1 << 6 | 1 << 9)
 _TIMES: Final = FATTR_MTIME | FATTR_MTIME_NOW | FATTR_CTIME
 _BOTH_NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW
@@ -101,8 +101,8 @@ class Attributes:
     def getattr(self, ino: int, fh: int | None) -> Attr | Awaitable[Attr]:
         attr = self._attrs.get(ino)
         if attr is None or self._cache.always_asks:
-            asked = self.ask_server(ino)
-            return self._unless_cut_off(asked, lambda: self._cache.root_attr) if ino == self._cache.root else asked
+            request = self.ask_server(ino)
+            return self._unless_cut_off(request, lambda: self._cache.root_attr) if ino == self._cache.root else request
         file = self._files.get(ino)
         return attr if file is None else file.local(attr)
 
@@ -111,14 +111,14 @@ class Attributes:
         await self.ask_server(self._cache.root)
         self._first_statfs = await self._ask_statfs(self._cache.root, DEFAULT_ID, DEFAULT_ID)
 
-    async def _unless_cut_off(self, asked: Coroutine[object, object, T], remembered: Callable[[], T | None]) -> T:
+    async def _unless_cut_off(self, request: Coroutine[object, object, T], remembered: Callable[[], T | None]) -> T:
         """Wait for the answer, but return the remembered one if the service is unreachable."""
-        answer = asyncio.ensure_future(asked)
+        answer = asyncio.ensure_future(request)
         try:
             while not (await asyncio.wait({answer}, timeout=_CUT_OFF_S))[0]:
-                known = None if self._meta.connected else remembered()
-                if known is not None:
-                    return known
+                fallback = None if self._meta.connected else remembered()
+                if fallback is not None:
+                    return fallback
             return answer.result()
         finally:
             answer.cancel()
@@ -136,24 +136,28 @@ class Attributes:
         return self._cache.local(self._cache.learn(response.attr, tick))
 
     def _removed(self, ino: int, error: FsError) -> Attr:
-        """The attributes of a removed directory, for programs that have it open or as working directory.
+        """Return the attributes of a removed directory, for programs that have it open or as their working directory.
 
-        While the kernel may still find the directory by its old name, the first request fails. The kernel then looks the name
-        up again. So a program that uses the name gets the inode that has it now, and one that is in the directory asks again.
+        If the kernel may still resolve the old name to this directory, the first request raises `error`, which makes the kernel
+        look the name up again. A program that uses the name then gets the inode that has it now. A program inside the removed
+        directory repeats the request, and gets the attributes.
         """
         last = self._attrs.former.get(ino)
         if last is None:
             raise error
-        left = without_names(last)
-        self._attrs.former.put(ino, left)
+        unlinked = without_names(last)
+        self._attrs.former.put(ino, unlinked)
         if is_named(last) and self._cache.kernel_is_behind():
             raise error
-        return self._attrs.put(ino, left, self._attrs.tick)
+        return self._attrs.put(ino, unlinked, self._attrs.tick)
 
     async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:
-        """Change attributes. An empty change clears setuid and setgid: it comes from chown(path, -1, -1), or precedes a write
-        that carries its own flag for that. Only the owner or root may do it, and the kernel leaves this check to us.
-        Others get no EPERM, because the two requests look the same and the write must go on."""
+        """Change attributes.
+
+        An empty change clears setuid and setgid. It comes from chown(path, -1, -1), or precedes a write that carries its own
+        flag for clearing them. Only the owner or root may make this change, and the kernel leaves the check to us. For other
+        callers it is ignored instead of refused, because the two cases look the same and the write must proceed.
+        """
         valid = changes.valid & _SENT
         if not valid:
             attr = await self.ask_server(ino)
@@ -171,7 +175,7 @@ class Attributes:
             change.atime_s, change.atime_ns = wide_times.split(changes.atime_ns)
             change.mtime_s, change.mtime_ns = wide_times.split(changes.mtime_ns)
             change.ctime_ns = changes.ctime_ns
-        if self._is_rechecked(caller) and _needs_owner(valid):
+        if self._needs_recheck(caller) and _needs_owner(valid):
             try:
                 return await self._as_owner(change, changes, caller, partial(self._change, request, caller, fh or 0))
             except FsError as error:
@@ -181,17 +185,21 @@ class Attributes:
             change.ClearField("checked")
         return await self._change(request, caller, fh or 0)
 
-    def _is_rechecked(self, caller: Caller) -> bool:
-        """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner.
-        A container's root counts as one."""
+    def _needs_recheck(self, caller: Caller) -> bool:
+        """Return whether the caller's ownership must be checked again, because the kernel may have used an outdated owner.
+
+        This applies to plain users whom the server does not check, including a container's root.
+        """
         return (caller.uid != 0 or caller.id_map is not None) and not caller.enforce and self._cache.kernel is not None
 
     async def _may_precede_write(self, ino: int, mode: int) -> bool:
-        """Whether a chmod only clears the set-id bits of a file that is open for writing. Without KILLPRIV_V2, the kernel sends
-        that before a write, in the name of the writer."""
-        known = stat.S_IMODE((await result_of(self.getattr(ino, None))).fields.mode)
-        only_clears = stat.S_IMODE(mode) == without_suid(known) != known
-        return only_clears and any(one.writable and one.file.ino == ino for one in self._cache.handles.files.values())
+        """Return whether a chmod only clears the set-id bits of a file that is open for writing.
+
+        Without KILLPRIV_V2, the kernel sends such a chmod before a write, with the writer's credentials.
+        """
+        current_mode = stat.S_IMODE((await result_of(self.getattr(ino, None))).fields.mode)
+        only_clears = stat.S_IMODE(mode) == without_suid(current_mode) != current_mode
+        return only_clears and any(handle.writable and handle.file.ino == ino for handle in self._cache.handles.files.values())
 
     async def _as_owner(
         self,
@@ -200,8 +208,10 @@ class Attributes:
         caller: Caller,
         send: Callable[[], Awaitable[T]],
     ) -> T:
-        """Check a change that needs the owner, and send it. If the service refuses it because another mount has changed the
-        owner or the group meanwhile, check again."""
+        """Check and send a change that only the owner may make.
+
+        If the service refuses it because another mount has changed the owner or the group meanwhile, check again.
+        """
         attr = await result_of(self.getattr(change.ino, None))
         kernel_clears_setgid = change.checked.clears_setgid
         for _ in range(_OWNER_CHECKS_MAX):
@@ -212,8 +222,9 @@ class Attributes:
             except FsError as error:
                 if error.errno != errno.EPERM:
                     raise
-                seen, attr = attr.fields, await self.ask_server(change.ino)
-                if (seen.uid, seen.gid) == (attr.fields.uid, attr.fields.gid):
+                checked = attr.fields
+                attr = await self.ask_server(change.ino)
+                if (checked.uid, checked.gid) == (attr.fields.uid, attr.fields.gid):
                     raise
         raise FsError(errno.EPERM, f"other mounts keep changing the owner of inode {change.ino}; try again")
 
@@ -255,9 +266,11 @@ class Attributes:
             return await self._send_change(request)
 
     async def _beside_commit(self, file: OpenFile, request: pb.Request) -> Attr:
-        """Set the mtime of a file that was just written, as tar, cp -p and rsync do before they close it. The commit carries
-        that time and starts at once, in parallel. If only the mtime changes and the commit waits for no upload, no other
-        request is needed."""
+        """Set the mtime of a file that was just written, as tar, cp -p and rsync do before they close it.
+
+        The commit carries that time, and starts at once in parallel. If only the mtime changes and the commit waits for no
+        upload, no other request is needed.
+        """
         change = request.setattr
         file.data.mtime_ns = change.mtime_ns
         storing = self._cache.start_now(self._store_meanwhile(file), f"storing the written data of inode {file.ino}")
@@ -306,7 +319,7 @@ class Attributes:
     # extended attributes
 
     def virtual_of(self, name: bytes) -> VirtualXattrs | None:
-        """What computes this extended attribute; None for a stored one."""
+        """Return the provider of this virtual extended attribute, or None if the attribute is a stored one."""
         for virtual in self.virtual:
             if name.startswith(virtual.prefix):
                 return virtual
@@ -314,8 +327,8 @@ class Attributes:
 
     async def _number_for_command(self, ino: int) -> bytes:
         """Return the inode's number once the servers know the inode, because a command passes the number to them."""
-        if self._meta.connected and (sent := self._meta.drained()) is not None:
-            await sent
+        if self._meta.connected and (drained := self._meta.drained()) is not None:
+            await drained
         return b"%d" % ino
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
@@ -389,7 +402,9 @@ class Attributes:
 
     def _change_xattr(self, request: pb.Request, change: pb.SetXattr | pb.RemoveXattr, caller: Caller) -> Awaitable[None]:
         send = partial(self._send_xattr, change.ino, request)
-        return self._as_owner(change, None, caller, send) if change.name in ACL_NAMES and self._is_rechecked(caller) else send()
+        return (
+            self._as_owner(change, None, caller, send) if change.name in ACL_NAMES and self._needs_recheck(caller) else send()
+        )
 
     async def _send_xattr(self, ino: int, request: pb.Request) -> None:
         tick = self._attrs.tick
@@ -407,14 +422,14 @@ class Attributes:
     def statfs(self, ino: int, caller: Caller) -> StatFs | Awaitable[StatFs]:
         """Space and inodes under the tightest limit that applies to the caller at the inode."""
         uid, gid = caller.uid, caller.gid
-        known = self._statfs.get((ino, uid, gid))
-        if known is not None and self._clock() - known[0] < _STATFS_S:
-            return known[1]
+        cached = self._statfs.get((ino, uid, gid))
+        if cached is not None and self._clock() - cached[0] < _STATFS_S:
+            return cached[1]
         return self._unless_cut_off(self._ask_statfs(ino, uid, gid), lambda: self._remembered_statfs(ino, uid, gid))
 
     def _remembered_statfs(self, ino: int, uid: int, gid: int) -> StatFs | None:
-        known = self._statfs.get((ino, uid, gid)) or self._statfs.get((self._cache.root, uid, gid))
-        return self._first_statfs if known is None else known[1]
+        cached = self._statfs.get((ino, uid, gid)) or self._statfs.get((self._cache.root, uid, gid))
+        return self._first_statfs if cached is None else cached[1]
 
     async def _ask_statfs(self, ino: int, uid: int, gid: int) -> StatFs:
         try:
@@ -423,24 +438,26 @@ class Attributes:
             if error.errno not in (errno.ENOENT, errno.ESTALE) or ino == self._cache.root:
                 raise
             return await self._ask_statfs(self._cache.root, uid, gid)  # a removed working directory is still in this volume
-        found = response.statfs
-        used = -(-found.bytes_used // BLOCK_BYTES)
-        blocks = found.bytes_total // BLOCK_BYTES if found.bytes_total else max(_UNLIMITED_BLOCKS, 2 * used)
-        files = found.inodes_total or found.inodes_used + _UNLIMITED_FILES
-        statfs = StatFs(BLOCK_BYTES, blocks, max(0, blocks - used), files, max(0, files - found.inodes_used), NAME_MAX)
+        usage = response.statfs
+        used = -(-usage.bytes_used // BLOCK_BYTES)
+        blocks = usage.bytes_total // BLOCK_BYTES if usage.bytes_total else max(_UNLIMITED_BLOCKS, 2 * used)
+        files = usage.inodes_total or usage.inodes_used + _UNLIMITED_FILES
+        statfs = StatFs(BLOCK_BYTES, blocks, max(0, blocks - used), files, max(0, files - usage.inodes_used), NAME_MAX)
         self._statfs.put((ino, uid, gid), (self._clock(), statfs))
         return statfs
 
 
 def _needs_owner(valid: int) -> bool:
-    """Whether a change needs the owner. Write permission is enough to truncate, and to set both times to now."""
+    """Return whether only the owner may make a change. Write permission is enough to truncate, or to set both times to now."""
     sets_time = valid & (FATTR_ATIME | FATTR_MTIME | _BOTH_NOW) and valid & _BOTH_NOW != _BOTH_NOW
     return not valid & FATTR_SIZE and bool(sets_time or valid & (FATTR_MODE | FATTR_UID | FATTR_GID))
 
 
 def _commit_can_carry(file: OpenFile, change: pb.SetAttr, caller: Caller) -> bool:
-    """Whether the commit of written data can carry the change, so that neither undoes the other: the change sets an explicit
-    mtime that fits into a commit and that the service will not refuse to the caller."""
-    is_time = change.valid & _TIMES == FATTR_MTIME and change.mtime_ns != 0 and not change.mtime_s
-    is_killed = change.valid & FATTR_MODE and file.killing
-    return is_time and not (is_killed or file.fixed or caller.enforce)
+    """Return whether the commit of written data can carry the change, so that neither undoes the other.
+
+    The change must set an explicit mtime that fits into a commit, and the service must be certain to allow it.
+    """
+    sets_mtime = change.valid & _TIMES == FATTR_MTIME and change.mtime_ns != 0 and not change.mtime_s
+    commit_changes_mode = change.valid & FATTR_MODE and file.killing
+    return sets_mtime and not (commit_changes_mode or file.fixed or caller.enforce)

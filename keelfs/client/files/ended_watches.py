@@ -1,11 +1,13 @@
-"""Handles the end of a watch: from then on, an inode, its entries and their inodes may change without notice.
+"""Handles the end of a watch. From then on, an inode, its entries and their inodes may change without an invalidation.
 
-The mount forgets their names and attributes, but keeps their data. The next open of a closed file compares its version. An open
-file is read without a request, so the mount asks for a watch on it now, and acknowledges only when it has compared that too.
+The mount drops their cached names and attributes, but keeps their data. For a closed file, the next open compares the version.
+An open file is read without any request, so the mount asks for a new watch on it right away, and acknowledges only after it has
+compared the version.
 
-The kernel gets no invalidation of an open file unless its copy is outdated. A needless one could make it ignore the size it
-has just been told, and a read would stop at the old end (fuseclient/kernel/invalid_inodes.py). For that reason, every answer
-about the file is compared in the meantime (`MetadataCache.refresh`): the invalidation must come before the new attributes.
+An open file is invalidated in the kernel only if the kernel's copy is outdated. A needless invalidation could make the kernel
+ignore a size that it has just received, and a read would stop at the old end (fuseclient/kernel/invalid_inodes.py). For the
+same reason, a necessary invalidation must precede the new attributes. So every answer about the file is compared in the
+meantime (`MetadataCache.refresh`).
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _COMPARE_S: Final = 1.0
 class EndedWatches:
     def __init__(self, cache: MetadataCache) -> None:
         self._cache = cache
-        self._ended: set[int] = set()  # by the frame that is being delivered
+        self._ended: set[int] = set()  # the inodes whose watches the current frame has ended
         self._forgotten: set[int] = set()  # the inodes that those watches covered
         cache.meta.events.notification.subscribe(self._notified)
         cache.meta.events.in_effect.subscribe(self._in_effect)
@@ -47,8 +49,12 @@ class EndedWatches:
         return None if finishing is None else _completion(finishing)
 
     def _finish(self) -> asyncio.Task[object] | None:
-        """Do the part that visits all open files, once for a whole frame. Returns what the acknowledgement must wait for."""
-        ended, forgotten, self._ended, self._forgotten = self._ended, self._forgotten, set(), set()
+        """Process the open files under all watches that a frame has ended, in one scan.
+
+        Returns the task that the acknowledgement must wait for, if any.
+        """
+        ended, self._ended = self._ended, set()
+        forgotten, self._forgotten = self._forgotten, set()
         if not ended:
             return None
         files = [file for file in self._cache.files.values() if file.ino in ended or parent_of(file.attr) in ended]
@@ -57,7 +63,8 @@ class EndedWatches:
 
     async def _update(self, forgotten: list[int], files: list[OpenFile]) -> None:
         cache = self._cache
-        # The servers presume cached opens only until the acknowledgement (invariant L6).
+        # The servers assume that a cached file may be open only until we acknowledge (invariant L6). So report cached opens
+        # first, or a file that is removed later could be freed while a program still reads it.
         if not cache.late_holds.files.keys().isdisjoint(files):
             cache.late_holds.report()
         holds = [request for file in files if (request := cache.late_holds.files.get(file)) is not None]
@@ -70,10 +77,10 @@ class EndedWatches:
 
 
 async def watch_again(cache: MetadataCache, files: Sequence[OpenFile]) -> None:
-    """Get a watch on each of these open files, and invalidate the kernel's copy of those that have changed without one."""
+    """Get a new watch on each of these open files, and invalidate the kernel's copy of any that changed while unwatched."""
     for file in files:
         file.stale = True
-    if cache.kernel is None:  # every read comes here, and checks `stale`
+    if cache.kernel is None:  # without a kernel cache, every read reaches the client and checks `stale`
         return
     unconfirmed = set(files)
 
@@ -99,6 +106,8 @@ async def watch_again(cache: MetadataCache, files: Sequence[OpenFile]) -> None:
 
     if comparing := [task for file in files if (task := cache.start_now(compare(file), "checking an open file"))]:
         await asyncio.wait(comparing, timeout=_COMPARE_S)
+    # Files whose answer has not arrived may have changed. Drop their pages, or programs could read old data after we
+    # acknowledge.
     for file in files:
         finish(file, None)
     if files and (cleared := cache.kernel.cleared([file.ino for file in files])) is not None:

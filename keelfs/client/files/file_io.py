@@ -3,7 +3,7 @@
 - An open asks the metadata service, which returns the newest attributes and, for a small file, everything needed to read it.
   The mount knows the answer itself under an exclusive lease, and for reading a file that has not changed (open_cache.py).
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
-  that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
+  that only with direct I/O. Otherwise it may hold a page lock, and the kernel follows it with an fsync anyway.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
 - A handle whose earlier writes may have been lost with a session refuses all changes with EIO (reopening.py).
@@ -28,7 +28,7 @@ from keelfs.client.files.file_table import SYSTEM, FileTable
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
-from keelfs.client.files.open_cache import Described
+from keelfs.client.files.open_cache import OpenCacheEntry
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
 from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
@@ -41,9 +41,9 @@ class FileIo:
     def __init__(
         self, cache: MetadataCache, table: FileTable, names: Namespace, listings: Listings, times: AccessTimes
     ) -> None:
-        self._late = cache.late_holds
+        self._late_holds = cache.late_holds
         self._table = table
-        self._cached = cache.opens
+        self._open_cache = cache.opens
         self._cache = cache
         self._times = times
         self.sync = False  # every file is written as with O_SYNC
@@ -65,6 +65,7 @@ class FileIo:
         attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
         file = self._table.opening(attr)
         file.holds += 1
+        # An invalidation that overtook the answer found no open file to mark as stale.
         file.stale |= not self._attrs.fresh(attr.ino, tick)
         try:
             if response.existed:
@@ -85,8 +86,8 @@ class FileIo:
         self._require_mode(attr, flags)
         may_be_container_root = caller.uid == 0 and caller.id_map is not None  # the server would allow it everything
         if caller.enforce or not (lacks_xattrs(attr) or may_be_container_root):
-            asking = pb.Access(ino=attr.ino, mask=wanted_by(flags), cred=enforced_cred(caller))
-            await self._meta.read(pb.Request(access=asking))
+            access = pb.Access(ino=attr.ino, mask=wanted_by(flags), cred=enforced_cred(caller))
+            await self._meta.read(pb.Request(access=access))
         elif not may_open(attr, flags, caller):
             raise FsError(errno.EACCES)
         if not flags_allow(attr, flags):
@@ -104,8 +105,8 @@ class FileIo:
     async def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         """Create a file without a name. Dirty data at its last close is stored only if the file got a name by then."""
         tick = self._attrs.tick
-        making = pb.TmpFile(parent=parent, mode=mode, umask=umask, cred=cred_of(caller))
-        response = await self._meta.change(pb.Request(tmpfile=making))
+        tmpfile = pb.TmpFile(parent=parent, mode=mode, umask=umask, cred=cred_of(caller))
+        response = await self._meta.change(pb.Request(tmpfile=tmpfile))
         attr = self._cache.learn(response.attr, tick)
         file = self._table.opening(attr)
         file.holds += 1
@@ -116,7 +117,8 @@ class FileIo:
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
         """Open a file. O_RDONLY and plain O_RDWR need no request if the mount knows enough; other opens ask the server."""
-        attr, writes = self._attrs.get(ino), flags & (os.O_ACCMODE | os.O_TRUNC)
+        attr = self._attrs.get(ino)
+        writes = flags & (os.O_ACCMODE | os.O_TRUNC)
         if attr is not None and not writes and not caller.enforce:
             opened = self._open_leased(attr, flags) if self._meta.is_leased(ino) else self._open_cached(attr, flags)
             if opened is not None:
@@ -143,21 +145,26 @@ class FileIo:
             await watch_again(self._cache, [file])
 
     def _is_plain_rdwr(self, attr: Attr, flags: int, caller: Caller) -> bool:
-        """Whether this is a plain O_RDWR, with which many programs only read, and the server would allow it to any reader."""
+        """Return whether this is a plain O_RDWR open that needs no further check by the server.
+
+        Many programs open files this way and then only read, so it qualifies for a cached open.
+        """
         if flags & (os.O_ACCMODE | os.O_TRUNC | os.O_APPEND) != os.O_RDWR or caller.enforce or self.terms is not None:
             return False
         return is_live(attr.ino) and is_named(attr) and flags_allow(attr, flags) and not self._meta.is_leased(attr.ino)
 
-    def _listed(self, attr: Attr) -> Described | None:
-        """What a listing has said about a file that is opened for the first time."""
+    def _from_lookahead(self, attr: Attr) -> OpenCacheEntry | None:
+        """On a file's first open, move its prefetched chunk map into the open cache. Return the new entry, if there is one."""
         first = self._listings.first_read(attr)
         if first is None:
             return None
-        self._cached.put(attr.ino, version := data_version_of(attr), first)
-        return Described(version, first)
+        self._open_cache.put(attr.ino, version := data_version_of(attr), first)
+        return OpenCacheEntry(version, first)
 
     def _open_leased(self, attr: Attr, flags: int) -> Opened | None:
-        """Open without a request: no other mount can have changed the file. None: the kernel lacks its pages."""
+        """Open a leased file without a request, since no other mount can have changed it. Return None if the kernel lacks its
+        pages.
+        """
         if self._cache.pages.get(attr.ino) != attr.data_version:
             return None
         file = self._table.opening(attr)
@@ -168,18 +175,21 @@ class FileIo:
         return self._opened(file, flags, attr)
 
     def _open_cached(self, attr: Attr, flags: int) -> Opened | None:
-        """Open without waiting for the server, which is told in the background if the file stays open. None: that is not
-        allowed now, or neither the kernel has the file's pages nor the mount its map."""
-        if not self._meta.attachment.cached_opens or self._late.removals:
+        """Open a file without waiting for the server, which is notified in the background if the file stays open.
+
+        Returns None if cached opens are not allowed now, or if neither the file's pages nor its chunk map are cached.
+        """
+        if not self._meta.attachment.cached_opens or self._late_holds.removals:
             return None
         ino, version, cache = attr.ino, attr.data_version, self._cache
-        known = self._cached.get(ino)
+        entry = self._open_cache.get(ino)
         has_pages = cache.pages.get(ino) == version and cache.kernel is not None
-        # Pages do not show that the file is outside a removed tree, where a writer's data would be lost.
-        if known is None and has_pages and nlink_of(attr) and not flags & os.O_ACCMODE:
+        # Cached pages suffice only for readers. They do not prove that the file is outside a removed tree, where a writer's
+        # data would be lost.
+        if entry is None and has_pages and nlink_of(attr) and not flags & os.O_ACCMODE:
             first = None
-        elif (known := known or self._listed(attr)) is not None and known.data_version == version:
-            first = known.first
+        elif (entry := entry or self._from_lookahead(attr)) is not None and entry.data_version == version:
+            first = entry.first
         else:
             return None
         file = self._table.opening(attr)
@@ -187,14 +197,14 @@ class FileIo:
         if file.attr is attr:
             file.first_map = first
         if not file.holds:
-            self._late.add(file)
+            self._late_holds.add(file)
         return self._opened(file, flags, attr)
 
     def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
         ino, version = file.ino, attr.data_version
         # Another open may have been told to drop the old pages. Only a READ proves that the kernel has done so.
-        keep = self._cache.pages.get(ino) == version and (file.opens == 1 or file.has_pages)
-        if not keep:
+        keeps_pages = self._cache.pages.get(ino) == version and (file.opens == 1 or file.has_pages)
+        if not keeps_pages:
             self._cache.pages.put(ino, version)
         if not flags & os.O_ACCMODE and self._cache.kernel is not None:
             self._attrs.pin(ino)
@@ -204,14 +214,16 @@ class FileIo:
         if flags & os.O_ACCMODE != os.O_WRONLY:
             times.note_reader(file)
         if times.counted and flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_NOATIME and times.due(attr):
-            if keep and size_of(attr):
-                times.note_unasked(ino)
+            if keeps_pages and size_of(attr):
+                times.note_implied_read(ino)
             else:
                 file.atime_due = True
-        file.has_pages |= keep and flags & os.O_ACCMODE != os.O_WRONLY
-        return Opened(self._handles.open_file(file, flags), keep, _gets_fopen_direct_io(flags) or self._streams(flags, attr))
+        file.has_pages |= keeps_pages and flags & os.O_ACCMODE != os.O_WRONLY
+        return Opened(
+            self._handles.open_file(file, flags), keeps_pages, _gets_fopen_direct_io(flags) or self._reads_directly(flags, attr)
+        )
 
-    def _streams(self, flags: int, attr: Attr) -> bool:
+    def _reads_directly(self, flags: int, attr: Attr) -> bool:
         """Whether `--direct-reads` applies to a new handle."""
         return 0 < self.direct_read_bytes <= size_of(attr) and not flags & os.O_ACCMODE
 
@@ -227,7 +239,7 @@ class FileIo:
         file = self._files[ino]
         if file.atime_due:
             file.atime_due = False
-            self._times.note_unasked(ino)
+            self._times.note_implied_read(ino)
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)
@@ -236,12 +248,13 @@ class FileIo:
         if file.atime_due:
             self._first_read(file)
         file.has_pages = True
-        if file.used is None and file.first_map is None and self._cached.get(ino) is None and not self._meta.is_leased(ino):
-            # The open has counted on the kernel's pages. But the kernel keeps no page that a write has filled only in part.
+        if file.used is None and file.first_map is None and self._open_cache.get(ino) is None and not self._meta.is_leased(ino):
+            # The open relied on the kernel's pages, and fetched no map. But the kernel keeps no page that a write has filled
+            # only in part.
             file.first_map = self._listings.first_read(file.attr)
         # Most small files get this one read. Setting up their `data` would take longer than the read itself.
-        if not offset and file.used is None and file.first_map is not None and size >= (whole := size_of(file.attr)):
-            contents = file.path.cached_contents(file.first_map, whole)
+        if not offset and file.used is None and file.first_map is not None and size >= (file_size := size_of(file.attr)):
+            contents = file.path.cached_contents(file.first_map, file_size)
             if contents is not None:
                 return (contents,)
         return file.data.read(offset, size)
@@ -252,7 +265,7 @@ class FileIo:
 
     async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
         file = await self._table.current(ino, fh)
-        self._times.note_reader(file)  # another process may have opened it
+        self._times.note_reader(file)  # the file may have been opened before a takeover
         if file.atime_due:
             self._first_read(file)
         file.has_pages = True
@@ -263,7 +276,7 @@ class FileIo:
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
         """Buffer the data at once if nothing has to happen first. Each of the other cases is one step of `_write_slowly`."""
         handle = self._handles.files.get(fh)
-        if handle is not None:  # otherwise another process has issued it, and the file has to be opened again
+        if handle is not None:  # otherwise the handle predates a takeover, and the file must be reopened
             file, count = handle.file, len(data)
             is_slow = (
                 # The write may be refused: the file is immutable or append-only, or the grant restricts writes.
@@ -276,7 +289,7 @@ class FileIo:
                 # It has to wait: for a truncation, the file's new size, or a flush that separates appends from other writes.
                 or file.busy
                 or (file.stale and self._can_refresh(handle))
-                or file.data.mixes(place := _place(handle, offset), count, handle.append)
+                or file.data.mixes(place := _write_offset(handle, offset), count, handle.append)
                 # It needs more quota than is reserved. This comes last, because `take` uses the reservation up.
                 or (self._reservation.limited and not self._reservation.take(file, place, count))
             )
@@ -284,19 +297,22 @@ class FileIo:
                 try:
                     waiting = self._put(handle, offset, data, kill_priv)
                 except FsError:
-                    self._refused(ino, fh, offset, count)
+                    self._drop_refused_pages(ino, fh, offset, count)
                     raise
                 return count if waiting is None else _counted(waiting, count)
         return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
 
-    def _refused(self, ino: int, fh: int, offset: int, length: int) -> None:
-        """Drop the pages of a refused write, or of its refused end. The kernel has already copied the data into them."""
+    def _drop_refused_pages(self, ino: int, fh: int, offset: int, length: int) -> None:
+        """Drop the pages of a write's refused range, because the kernel has already copied the data into them."""
         if self._cache.kernel is not None and not _gets_fopen_direct_io(flags_of(fh)):
             self._cache.kernel.drop_written(ino, offset, length)
 
     def _can_refresh(self, handle: Handle) -> bool:
-        """Whether a write has to wait for the file's new attributes. While the service is unreachable, only appends wait: a
-        process that has written to a mapping cannot exit before the kernel has written its pages back."""
+        """Return whether a write to a stale file should wait for its new attributes.
+
+        While the service is unreachable, only appends wait. Otherwise a process that has written to a mapping could not exit,
+        because the kernel first writes its pages back.
+        """
         return handle.append or self._meta.connected or self.denied
 
     def _put(self, handle: Handle, offset: int, data: memoryview, kill_priv: bool) -> Awaitable[None] | None:
@@ -305,7 +321,7 @@ class FileIo:
             self._cache.misplaced(file.ino)
         if handle.only_appends:
             self._cache.pages.drop(file.ino)  # before Linux 6.6, the kernel keeps the old last page
-        offset = _place(handle, offset)
+        offset = _write_offset(handle, offset)
         waiting = file.data.write(offset, data, kill_priv, append=handle.append)
         file.killing = file.killing or kill_priv
         file.refusal = None
@@ -318,7 +334,7 @@ class FileIo:
             count, waiting = await self._accept(handle, fh, offset, data, kill_priv)
         finally:
             if count < len(data):
-                self._refused(ino, fh, offset + count, len(data) - count)
+                self._drop_refused_pages(ino, fh, offset + count, len(data) - count)
         if waiting is not None:
             await waiting
         return await self._finish_write(handle, fh, count)
@@ -335,15 +351,15 @@ class FileIo:
         async with file.exclusive:
             if self.terms is not None and (self.terms.read_only or (not handle.append and offset < file.data.size)):
                 raise self.terms.wrong_mode()
-            if file.data.mixes(_place(handle, offset), count, handle.append):
+            if file.data.mixes(_write_offset(handle, offset), count, handle.append):
                 await file.store()
             if self._reservation.limited and count:
-                count = await self._reservation.reserve_for(file, _place(handle, offset), count)
+                count = await self._reservation.reserve_for(file, _write_offset(handle, offset), count)
             self._handles.require_unfenced(fh)  # the session may have ended while the write waited
             return count, self._put(handle, offset, memoryview(data)[:count], kill_priv)
 
     async def written_before(self, ino: int, fh: int, count: int) -> int:
-        """Complete a write whose data another process has taken."""
+        """Complete a write whose data the previous worker had already accepted before a takeover."""
         return await self._finish_write(self._handles.files.get(fh) or await self._table.handle(ino, fh), fh, count)
 
     async def _finish_write(self, handle: Handle, fh: int, count: int) -> int:
@@ -360,8 +376,11 @@ class FileIo:
         return count
 
     async def _drop_pages(self, file: OpenFile) -> None:
-        """Drop the kernel's pages before a direct append is answered. The answer raises the size, and a reader would get the
-        zeros of the old last page for the appended data. A direct write holds no page, so it can wait for the drop."""
+        """Drop the kernel's pages before a direct append is answered.
+
+        The answer raises the file's size, so a reader would otherwise get the zeros of the old last page instead of the
+        appended data. A direct write holds no page lock, so it can wait for the drop.
+        """
         file.has_pages = False
         kernel = self._cache.kernel
         if kernel is not None:
@@ -378,8 +397,11 @@ class FileIo:
         return await self.resize(file, pb.SetAttr(ino=file.ino, valid=valid, size=0, cred=cred_of(caller)))
 
     async def resize(self, file: OpenFile, change: pb.SetAttr, fh: int = 0) -> Attr:
-        """Apply a SetAttr with a size. Before a truncation, dirty data beyond the new size is dropped, so that it need not be
-        stored. The rest is stored first, so that no later commit sets the times back. `fh`: for ftruncate(2)."""
+        """Apply a SetAttr that changes the size. `fh` is the handle of an ftruncate(2), or 0.
+
+        Dirty data beyond the new size is dropped, so that it need not be stored. The rest is stored first, so that no later
+        commit sets the times back.
+        """
         if self.terms is not None:
             if self.terms.read_only or change.size != file.data.size:
                 raise self.terms.wrong_mode()
@@ -431,21 +453,22 @@ class FileIo:
         source, target = await self._table.current(ino, fh), await self._table.current(ino2, fh2)
         if source is not target:
             await source.flush()
-        killing = not keeps_set_id(caller)
+        kill_priv = not keeps_set_id(caller)
         count = min(length, source.data.size - offset) if source is not target and self._meta.is_leased(ino) else 0
         if 0 < count <= self._meta.write_back_bytes(ino2) - offset2:
             data = memoryview(b"".join(await result_of(source.data.read(offset, count))))
-            count = await result_of(self.write(ino2, fh2, offset2, data, killing))
+            count = await result_of(self.write(ino2, fh2, offset2, data, kill_priv))
             await target.flush()
         else:
             if is_named(source.attr):  # parts of uploads and imports have no name, and are new
                 await source.data.require_online(offset, length)
-            change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
+            change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=kill_priv)
             async with target.exclusive:
                 self._handles.require_unfenced(fh2)
-                count = (await self._change_range(target, offset2, pb.Request(copy_range=change)))[1].bytes_done
+                _, response = await self._change_range(target, offset2, pb.Request(copy_range=change))
+                count = response.bytes_done
         if count:
-            self._times.note_unasked_if_due(ino)
+            self._times.note_implied_read_if_due(ino)
         await self._cache.visible(ino2)
         return count
 
@@ -460,8 +483,10 @@ class FileIo:
         return await self._change(file, change)
 
     async def _change(self, file: OpenFile, change: pb.Request) -> tuple[Attr, pb.Response]:
-        """Have the metadata service change a file's contents. The caller holds `file.exclusive`. Dirty data is stored first:
-        the change must apply on top of it, and no later commit may set the times back."""
+        """Send a change of a file's contents to the metadata service. The caller holds `file.exclusive`.
+
+        Dirty data is stored first, because the change must apply on top of it, and no later commit may set the times back.
+        """
         if file.dirty:
             await file.store()
         tick = self._attrs.tick
@@ -474,7 +499,7 @@ class FileIo:
         self._cache.resized(attr)
         return attr, response
 
-    # the rest
+    # seeking
 
     def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
         file = self._files.get(ino)
@@ -484,23 +509,29 @@ class FileIo:
 
     async def _lseek(self, ino: int, fh: int, offset: int, whence: int) -> int:
         file = await self._table.current(ino, fh)
-        found = file.data.seek(offset, whence)
-        return found if isinstance(found, int) else await found
+        position = file.data.seek(offset, whence)
+        return position if isinstance(position, int) else await position
 
 
 @lru_cache(256)
 def _bypasses_page_cache(flags: int) -> bool:
-    """Whether a handle bypasses the page cache. The kernel would cache appended data where it assumes the end of the file."""
+    """Return whether a handle bypasses the page cache.
+
+    Append-only handles do, because the kernel would cache their data at an end of file that may be outdated.
+    """
     return bool(flags & os.O_DIRECT) or only_appends(flags)
 
 
 def _gets_fopen_direct_io(flags: int) -> bool:
-    """Whether a handle gets FOPEN_DIRECT_IO. With that flag, the kernel ends an asynchronous read at an outdated size, so
-    readers rely on O_DIRECT alone. Writers cannot: the kernel would send all parts of a write at once, and fail a short one."""
+    """Return whether a handle gets FOPEN_DIRECT_IO.
+
+    Readers rely on O_DIRECT alone, because with this flag the kernel ends an asynchronous read at an outdated size. Writers
+    need the flag: without it, the kernel would send all parts of a write at once, and fail a short write.
+    """
     return _bypasses_page_cache(flags) and bool(flags & os.O_ACCMODE)
 
 
-def _place(handle: Handle, offset: int) -> int:
+def _write_offset(handle: Handle, offset: int) -> int:
     """The offset of a write. For an append it is the end of the file as this mount knows it, maybe newer than the kernel's."""
     return handle.file.data.append_at if handle.append else offset
 

@@ -31,12 +31,12 @@ from keelfs.protos import meta_pb2 as pb
 
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
-_DOUBTED_MAX: Final = 1000
+_ESTALE_SENT_MAX: Final = 1000
 SYSTEM: Final = Caller(0, 0, 0)
 
 
 class FileTable:
-    """Adds the entries of `cache.files`, and removes them."""
+    """Manages the open files in `cache.files`."""
 
     def __init__(self, cache: MetadataCache) -> None:
         self._cache = cache
@@ -44,27 +44,30 @@ class FileTable:
         self._attrs = cache.attrs
         self._files = cache.files
         self._handles = cache.handles
-        self._late = cache.late_holds
-        self._late.on_due = self._hold_in_background
+        self._late_holds = cache.late_holds
+        self._late_holds.on_due = self._hold_in_background
         #: Removed files, and the processes that got ESTALE for them.
-        self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
+        self._estale_sent: Recent[tuple[int, int], bool] = Recent(_ESTALE_SENT_MAX)
 
     # opening
 
     async def ask_open(self, ino: int, flags: int, caller: Caller) -> tuple[OpenFile, Attr]:
         """Open at the server. Increments the file's `opens`; the caller must create a handle or call `closed`."""
         tick = self._attrs.tick
-        known = self._attrs.get(ino)
+        cached = self._attrs.get(ino)
         reads = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC
-        wanted = reads and (known is None or 0 < size_of(known) <= CHUNK_BYTES)
-        if known is not None and self._cache.pages.get(ino) == data_version_of(known):
-            wanted = False  # the kernel probably has the pages, and sends no read
-        asking = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wanted, cred=cred_of(caller))
-        # The kernel repeats a lookup only once. Its hold may be over when a slow answer arrives.
+        wants_slices = reads and (cached is None or 0 < size_of(cached) <= CHUNK_BYTES)
+        if cached is not None and self._cache.pages.get(ino) == data_version_of(cached):
+            wants_slices = False  # the kernel probably has the pages, and sends no read
+        request = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wants_slices, cred=cred_of(caller))
+        # The kernel repeats a lookup only once, so a second ESTALE would reach the program. Check this before the request,
+        # because the lookup's hold may have expired when a slow answer arrives.
         is_last_attempt = self._cache.repeated_lookups.has_found(ino, caller.pid)
+        # These callers may hold locked pages, which delay this mount's acknowledgements. So the open must not in turn wait for
+        # acknowledgements.
         holds_pages = caller is SYSTEM or bool(flags & os.O_TRUNC)
         try:
-            response = await self._meta.read(pb.Request(open=asking, at_once=holds_pages))
+            response = await self._meta.read(pb.Request(open=request, at_once=holds_pages))
         except FsError:
             self._attrs.drop(ino)  # if the file is gone, the kernel repeats the lookup, which must not find it in the cache
             raise
@@ -73,7 +76,7 @@ class FileTable:
             self._meta.release(ino)
             raise FsError(errno.ESTALE, "the file was removed; its name may belong to another file now")
         attr = self._cache.learn(response.attr, tick)
-        if self._cache.kernel is not None and (known is None or version_of(known) != version_of(attr)):
+        if self._cache.kernel is not None and (cached is None or version_of(cached) != version_of(attr)):
             self._cache.kernel.invalidate_inode(ino, data=False)  # it may have an old size, and would read no further
         file = self.opening(attr)
         file.holds += 1
@@ -86,11 +89,11 @@ class FileTable:
         return file, attr
 
     def _is_doubtful(self, ino: int, caller: Caller) -> bool:
-        """Whether the process may have found the removed file by a name that the kernel has cached."""
-        file, asking = self._files.get(ino), (ino, caller.pid)
-        if caller is SYSTEM or (file is not None and file.unlinked) or self._doubted.get(asking):
+        """Return whether the process may have reached the removed file through a stale name. True only at its first attempt."""
+        file, key = self._files.get(ino), (ino, caller.pid)
+        if caller is SYSTEM or (file is not None and file.unlinked) or self._estale_sent.get(key):
             return False
-        self._doubted.put(asking, True)
+        self._estale_sent.put(key, True)
         return True
 
     def opening(self, attr: Attr) -> OpenFile:
@@ -103,7 +106,7 @@ class FileTable:
         return file
 
     def _hold_in_background(self, file: OpenFile) -> asyncio.Task[object]:
-        """The session counts the hold at once, so that an attach lists the file."""
+        """Report a cached open to the server. The session counts the hold at once, so that a reconnect lists the file."""
         self._meta.hold(file.ino)
         file.holds += 1
         file.opens += 1
@@ -119,25 +122,27 @@ class FileTable:
             file.stale = True  # the file is gone; the next read reports it
             raise
         finally:
-            self._late.remove(file)
+            self._late_holds.remove(file)
             self.closed(file)
 
     async def handle(self, ino: int, fh: int) -> Handle:
-        """Reopen a file whose handle number another process issued."""
+        """Reopen a file whose handle was issued before a takeover."""
         file, _ = await self.ask_open(ino, flags_of(fh), SYSTEM)
-        made = self._handles.files.get(fh)
-        if made is not None:  # another request was faster
+        handle = self._handles.files.get(fh)
+        if handle is not None:  # another request was faster
             self.closed(file)
-            return made
-        made = self._handles.files[fh] = Handle(file, flags_of(fh))
+            return handle
+        handle = self._handles.files[fh] = Handle(file, flags_of(fh))
         if self._handles.is_lost(fh):
             self.lose(fh)
-        return made
+        return handle
 
     def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
         """Take over a file that the session holds open, with the handles of another process. Call `closed` afterwards."""
         file = self.opening(attr)
-        file.holds, file.has_pages, file.unlinked = 1, True, not is_named(attr)
+        file.holds = 1
+        file.has_pages = True
+        file.unlinked = not is_named(attr)
         file.refresh(attr)
         for fh in handles:
             file.opens += 1
@@ -146,14 +151,14 @@ class FileTable:
         return file
 
     def share(self, file: OpenFile) -> int:
-        """Return a handle for the mount's own use. It can write, but does not keep refused data."""
+        """Return a handle for the mount's own use. It can write, but counts as a reader, so refused data is still discarded."""
         file.opens += 1
         fh = self._handles.open_file(file, os.O_RDWR)
         self._handles.files[fh].become_reader()
         return fh
 
     async def current(self, ino: int, fh: int) -> OpenFile:
-        """Return the file with current attributes: another mount may have changed it, or another process issued the handle."""
+        """Return the open file with current attributes. Refresh it if it is stale, and reopen it after a takeover."""
         file = self._files.get(ino)
         if file is None:
             file = (self._handles.files.get(fh) or await self.handle(ino, fh)).file
@@ -170,7 +175,9 @@ class FileTable:
         file.stale = not self._attrs.fresh(file.ino, tick)
 
     def fence(self, fh: int) -> None:
-        """Refuse all further writes through this handle. `sync` sends them the slow way, which checks `fenced`."""
+        """Refuse all further writes through this handle. Setting `sync` forces them onto the slow path, which
+        checks `fenced`.
+        """
         handle = self._handles.files.get(fh)
         if handle is not None:
             handle.fenced = handle.sync = True
@@ -199,13 +206,16 @@ class FileTable:
             await waiting
 
     def _closing(self, file: OpenFile, handle: Handle) -> Awaitable[None] | None:
-        """What a close waits for when the data is committed."""
-        drained = None if file.unlinked else self._meta.drained() if file.is_bulky else self._meta.closing(file.ino)
+        """Return what close(2) must still wait for after the data is committed, or None."""
+        drained: Awaitable[None] | None = None
+        if not file.unlinked:
+            drained = self._meta.drained() if file.has_uploads else self._meta.closing(file.ino)
         return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
 
     async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:
         await drained
-        if handle.losses != handle.file.losses:  # the commit was refused: `mv` must keep its source
+        # The commit was refused. The close must fail, or `mv` would remove its source.
+        if handle.losses != handle.file.losses:
             await handle.file.flush(handle)
         await self._cache.visible(handle.file.ino)
 
@@ -235,19 +245,19 @@ class FileTable:
             self.closed(handle.file)
 
     def stop_writing(self, fh: int) -> None:
-        """The program has closed this handle, but its release is delayed."""
+        """Treat a handle as a reader from now on, because the program has closed it but its release is delayed."""
         handle = self._handles.files.get(fh)
         if handle is not None:
             handle.become_reader()
             self._after_writers(handle.file)
 
     def closed(self, file: OpenFile) -> None:
-        """Give up one of the file's `opens`."""
+        """Decrement the file's `opens`. Store its data after the last writer, and drop it after the last user."""
         file.opens -= 1
         self._after_writers(file)
 
     def _after_writers(self, file: OpenFile) -> None:
-        if file.opens > file.readers:  # a writer, or a call that is using the file, will come here again
+        if file.opens > file.readers:  # a writer or a running call remains, and calls this again when it is done
             return
         if file.busy or (file.dirty and not file.unlinked):
             self._cache.start_now(self._store_remaining(file), f"storing the written data of inode {file.ino}")
@@ -255,8 +265,10 @@ class FileTable:
             self._drop(file)
 
     async def _store_remaining(self, file: OpenFile) -> None:
-        """Store the data of a file that has no writer any more. If its last flush was refused, do not try again: the
-        program's next open must not show the data."""
+        """Store the data of a file whose last writer has closed it.
+
+        If the last flush was refused, do not retry. The program has seen the error, so its next open must not show the data.
+        """
         file.storing += 1
         try:
             if file.refusal is not None and file.dirty:
@@ -274,7 +286,7 @@ class FileTable:
         """Discard refused data that readers would see. Without readers, `_drop` does that."""
         async with file.exclusive:
             if file.dirty and file.opens == file.readers > 0 and file.storing == 1:
-                file.losses += file.refusal is None  # nobody has been told yet
+                file.losses += file.refusal is None  # only if no program has received the error yet
                 self._cache.reservation.clean(file.ino)
                 self._cache.misplaced(file.ino)  # while the file still has the size that the kernel knows
                 await file.data.discard()
@@ -284,7 +296,7 @@ class FileTable:
         if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed
             self._cache.misplaced(file.ino)
         del self._files[file.ino]
-        self._late.remove(file)
+        self._late_holds.remove(file)
         self._cache.reservation.clean(file.ino)
         for _ in range(file.holds):
             self._meta.release(file.ino)

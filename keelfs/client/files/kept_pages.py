@@ -1,12 +1,13 @@
-"""Keeps the kernel's pages of open files from one stream to the next.
+"""Keeps the kernel's pages of open files across a reconnect.
 
-The kernel serves these pages without a request, so they may stay only while no change of their files can return elsewhere. That
-holds until the lost stream's lease ends, even with a new leader, unless this mount speaks on a new stream first. The answer to
-the attach has a stamp of each open file, which the new stream watches. So the mount drops the files that have changed, and only
-then uses the stream.
+The kernel serves these pages without a request, so they may stay only while no other mount can complete a change of their
+files. The servers guarantee that, even under a new leader, until the lost stream's lease expires or this mount sends a frame on
+a new stream. The answer to the attach has a version stamp of each open file, and the new stream watches these files. So the
+mount first drops the pages of the files that have changed, and only then uses the stream.
 
-If the lease ends first, all these pages go: a mount cannot tell a cluster that is down from one that goes on without it. It
-keeps the extents and blocks, which it uses only after it has compared versions, so it can fill the pages again by itself.
+If the lease expires first, all these pages are dropped, because a mount cannot distinguish a cluster that is down from one that
+continues without it. It keeps the extents and blocks, which it uses only after comparing versions. So it can refill the pages
+from its own caches.
 """
 
 from __future__ import annotations
@@ -41,11 +42,15 @@ class KeptPages:
         files = [file for file in self._cache.files.values() if not file.dirty] if reason in (LOST, RECONNECTED) else []
         if reason == RECONNECTED:
             files = [file for file in files if self._meta.attachment.stamps.get(file.ino) == _stamp_of(file)]
-        before = self._kept
-        self._kept = {file.ino for file in files if self._may_keep(file)} if files and self._meta.trusted_s() > 0 else set()
-        self._changed = list(before - self._kept) if reason == RECONNECTED else []
+        previously_kept = self._kept
+        if files and self._meta.trusted_s() > 0:
+            self._kept = {file.ino for file in files if self._may_keep(file)}
+        else:
+            self._kept = set()
+        self._changed = list(previously_kept - self._kept) if reason == RECONNECTED else []
         self._cache.forget_all(self._kept)
-        if reason == EXPIRED:  # the cluster may have been restored twice from one backup, and then repeats versions
+        # A cluster that was restored twice from one backup reuses versions, so equal versions no longer prove equal contents.
+        if reason == EXPIRED:
             self._cache.pages.clear()
         if self._kept:
             self._check_lease()
@@ -59,26 +64,33 @@ class KeptPages:
         self._confirming.cancel()
 
     def _may_keep(self, file: OpenFile) -> bool:
-        """Whether the pages are those of a version that the service has, and no other mount has written the open file. After
-        such a write the kernel may ask for the size during the outage, and a later drop would make it ignore the answer."""
+        """Return whether the pages are of a version that the service has, and no other mount has written the open file.
+
+        After another mount's write, the kernel may ask for the size during the outage. Dropping the pages later would make it
+        ignore the answer.
+        """
         attr = file.attr
         return self._cache.pages.get(file.ino) == attr.data_version and not attr.version % (1 << VERSION_SHIFT)
 
     def _check_lease(self) -> None:
-        if (left_s := self._meta.trusted_s()) > 0:
-            self._alarm.set(min(left_s, TICK_S))  # timers do not count the time for which the machine is suspended
+        if (remaining_s := self._meta.trusted_s()) > 0:
+            self._alarm.set(min(remaining_s, TICK_S))  # timers do not count the time for which the machine is suspended
         else:
             self._cache.drop_pages(self._kept & self._cache.files.keys())
             self._kept = set()
 
     def _dropped(self) -> Awaitable[None] | None:
+        """Return what the new stream must wait for: the kernel's drop of the changed files' pages."""
         kernel = self._cache.kernel
         return kernel.cleared(self._changed) if kernel is not None and self._changed else None
 
     async def _confirm(self, files: list[OpenFile], tick: int) -> None:
-        """Cache the attributes of unchanged files again. One request stands for them all: its answer shows that a new leader
-        has the changes of former leaseholders, and from then on the stream itself enforces its lease."""
-        with contextlib.suppress(FsError):  # each file asks for itself then
+        """Cache the attributes of unchanged files again, after a single request.
+
+        Its answer proves that a new leader has received the changes of former leaseholders. From then on, the new stream
+        enforces its own lease.
+        """
+        with contextlib.suppress(FsError):  # after a failure, each file is refreshed on its next use
             await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=self._cache.root)))
             self._alarm.cancel()
             for file in files:

@@ -1,6 +1,6 @@
 """Directory listings: answers readdir, and prefetches pages of entries with their attributes.
 
-A page is requested once for all that need it: a reader at the end of the known part, a concurrent lookup, and the prefetch.
+One request for a page serves all its users: a reader at the end of the known part, a concurrent lookup, and the prefetch.
 Prefetching starts after a few lookups within a second that could not be answered from the cache, and continues page by page
 as far as programs have paid for it by using entries (prefetch_credit.py).
 
@@ -9,15 +9,15 @@ open and read without a request. The mount then lists the directories of those f
 A lookup that has to ask the server brings its file's chunk too, so a file of a huge data set costs one request.
 
 Prefetching from a directory's beginning fails if the caches cannot hold it. Lookups then ask for their entries' cookies, and
-a reader who follows the listing gets the entries after its position.
+a reader that follows the listing gets the entries after its position.
 
 A directory that is too large for the cache (dir_cache.py) is listed through a window that belongs to the handle. In a
 directory that many mounts change, the watch may end before each page arrives. Its readers then bypass the cache.
 
 The kernel keeps a listing while the directory is unchanged, but no longer than the names that came with it: one READDIRPLUS
 renews many names, which would otherwise cost a LOOKUP each. An invalidation drops the kernel's copy. But it may overtake an
-answer, whose old entries the kernel then adds. So that handle's next request drops the copy again, and other handles do not
-use the copy until it is closed.
+answer, whose outdated entries the kernel then adds to a new copy. So the next request on that handle drops the copy again, and
+newer handles do not use the copy until that handle is closed.
 """
 
 from __future__ import annotations
@@ -121,7 +121,11 @@ class Listings:
         return Opened(fh, self._may_keep(ino, listing), cache_listing=True)
 
     def _may_keep(self, ino: int, listing: KernelListing) -> bool:
-        """Whether the kernel may keep its listing. The version shows this mount's changes; a due atime needs a READDIR."""
+        """Return whether the kernel may keep its cached listing.
+
+        Comparing the version detects this mount's own changes. If an update of the access time is due, the kernel must send a
+        READDIR.
+        """
         attr, directory = self._attrs.get(ino), self._dirs.get(ino)
         if attr is None or directory is None or not directory.exact or (self._times.counts_listings and self._times.due(attr)):
             return False
@@ -155,14 +159,17 @@ class Listings:
         if directory.exact and directory.covers(cookie):
             items, lacking = self._serve(handle, directory, cookie, plus)
             if lacking:
-                return self._relearn(handle, cookie)
+                return self._refetch_attrs(handle, cookie)
             if items or directory.cursor == END:
                 return items
         return self._read_on(handle, cookie, plus)
 
     async def _drop_and_read(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
-        """Drop the kernel's copy of a listing, and read on. This is early enough: the kernel uses only a complete listing."""
-        kernel, handle.tick = self._cache.kernel, self._attrs.tick
+        """Drop the kernel's copy of a listing, and continue reading. This is early enough, because it uses only complete
+        listings.
+        """
+        kernel = self._cache.kernel
+        handle.tick = self._attrs.tick
         assert kernel is not None
         handle.uncached = None  # its old entries must not enter a copy that another handle fills
         kernel.invalidate_inode(handle.ino, data=True)
@@ -201,13 +208,13 @@ class Listings:
 
     def _source(self, handle: DirHandle, cookie: int, strict: bool) -> CachedDirectory:
         """The listing in which the reader at `cookie` continues: the shared one, or a window of its own."""
-        kept, window = self._dirs.at(handle.ino), handle.window
-        if cookie <= _DOTS_END and not kept.huge:
+        shared, window = self._dirs.at(handle.ino), handle.window
+        if cookie <= _DOTS_END and not shared.huge:
             self._close_window(handle)
-            if strict and not kept.exact:
-                kept.relist()
-            return kept
-        source = kept if window is None and not kept.huge else window
+            if strict and not shared.exact:
+                shared.relist()
+            return shared
+        source = shared if window is None and not shared.huge else window
         if source is not None and source.base <= cookie <= source.cursor and (source.exact or not strict):
             return source
         self._close_window(handle)
@@ -219,7 +226,7 @@ class Listings:
             self._dirs.close_window(handle.window)
             handle.window = None
 
-    async def _relearn(self, handle: DirHandle, cookie: int) -> Sequence[DirItem]:
+    async def _refetch_attrs(self, handle: DirHandle, cookie: int) -> Sequence[DirItem]:
         """Fetch missing attributes of known entries with one request, instead of one for each."""
         tick = self._attrs.tick
         response = await self._meta.read(page_request(handle.ino, cookie, self._page_entries))
@@ -229,8 +236,10 @@ class Listings:
         return await self._read_on(handle, cookie, True)  # the cached listing may be gone by now
 
     async def by_name(self, ino: int, start: bytes, limit: int) -> tuple[list[DirItem], bytes | None]:
-        """A page in name order (core/name_order.py), which is not cached, and the start of the next one, if any. Some entries
-        may lack attributes."""
+        """Return a page of entries in name order (core/name_order.py), and the start of the next page or None.
+
+        The page is not cached, and some entries may lack attributes.
+        """
         response = await self._meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, from_name=start, limit=limit, attrs=True)))
         items = []
         for entry in response.entries:
@@ -238,17 +247,19 @@ class Listings:
             items.append(DirItem(entry.name, entry.ino, entry.type, entry.cookie, attr and self._cache.local(attr)))
         return items, None if response.eof else response.next_name
 
-    # handing out
+    # serving entries
 
     def _dots(self, ino: int, cookie: int) -> list[DirItem]:
         attr = self._attrs.get(ino)
-        above = parent_of(attr) if attr is not None and ino != self._cache.root else 0
-        dots = [DirItem(b".", ino, DIRECTORY_TYPE, 1, None), DirItem(b"..", above or ino, DIRECTORY_TYPE, 2, None)]
+        parent = parent_of(attr) if attr is not None and ino != self._cache.root else 0
+        dots = [DirItem(b".", ino, DIRECTORY_TYPE, 1, None), DirItem(b"..", parent or ino, DIRECTORY_TYPE, 2, None)]
         return dots[cookie:]
 
     def _serve(self, handle: DirHandle, directory: CachedDirectory, cookie: int, plus: bool) -> tuple[Sequence[DirItem], bool]:
-        """Return known entries, and whether too many lack attributes. Returns about as many entries as the driver used the last
-        time, since it drops the rest."""
+        """Return the cached entries after `cookie`, and whether too many of them lack attributes.
+
+        The batch is about as large as the part of the last one that the driver used, because the driver discards the rest.
+        """
         batch = handle.batch
         if cookie and cookie == handle.expected:
             batch = min(batch * 2, self._page_entries)
@@ -274,7 +285,7 @@ class Listings:
         get = self._attrs.get
         files = self._cache.files
         lacking = 0
-        for at, item in enumerate(items):
+        for index, item in enumerate(items):
             ino = item.ino
             attr = get(ino)
             if attr is None:
@@ -282,13 +293,13 @@ class Listings:
             elif files and ino in files:
                 attr = files[ino].local(attr)
             if attr is not item.attr:
-                items[at] = item._replace(attr=attr)
+                items[index] = item._replace(attr=attr)
         return lacking
 
     # pages
 
     async def page(self, directory: CachedDirectory, *, raising: bool = False) -> None:
-        """Fetch the next page of the listing, or join the request if one is under way."""
+        """Fetch the next page of the listing, or join the request if one is in flight."""
         task = directory.page or self._start_page(directory)
         error = await asyncio.shield(task)
         if raising and error is not None:
@@ -297,7 +308,7 @@ class Listings:
     def _start_page(
         self, directory: CachedDirectory, *, first_chunks: bool = False, on_credit: int = 0
     ) -> asyncio.Task[FsError | None]:
-        """Start to fetch the next page. `on_credit`: its size, if no program has asked for it."""
+        """Start to fetch the next page. `on_credit` is the size of a prefetched page, or 0 if a program has asked for it."""
         if on_credit and not directory.credit.spent and directory.credit.is_read and not directory.cursor:
             first_chunks = self._has_capacity  # otherwise the next reads would fetch the free page again
         fetch = self._fetch(directory, first_chunks or self._wants_chunks(directory), on_credit)
@@ -306,16 +317,17 @@ class Listings:
 
     async def _fetch(self, directory: CachedDirectory, first_chunks: bool, on_credit: int) -> FsError | None:
         tick = self._attrs.tick
-        asked = directory.ask()
+        marks_tick = directory.ask()
         era = directory.era
         try:
             response = await self._read_page(directory, directory.cursor, first_chunks, on_credit)
             if response.attr:
                 self._cache.learn(response.attr, tick)
-            if era == directory.era and not directory.marks.hits_all(asked):  # or it would count as a page without entries
+            # If all names were overtaken, skip the page. Otherwise the cursor would advance past entries that were never added.
+            if era == directory.era and not directory.marks.hits_all(marks_tick):
                 if on_credit:
                     directory.prefetched.update([entry.name for entry in response.entries])
-                self._take(directory, response, tick, asked)
+                self._add_page(directory, response, tick, marks_tick)
         except FsError as error:
             return error
         except ValueError as error:  # malformed attributes
@@ -336,21 +348,21 @@ class Listings:
             self._ahead.add(directory.ino, response, self._cache.opens.get)
         return response
 
-    def _take(self, directory: CachedDirectory, response: pb.Response, tick: int, asked: int) -> None:
+    def _add_page(self, directory: CachedDirectory, response: pb.Response, tick: int, marks_tick: int) -> None:
         """Add a page to the listing. The loop runs for every entry of every listing, so it avoids unnecessary calls."""
         entries = response.entries
-        last = 0
-        still = asked == directory.marks.tick
-        hit = directory.marks.hit
-        place = directory.set
+        last_cookie = 0
+        is_unchanged = marks_tick == directory.marks.tick
+        is_overtaken = directory.marks.hit
+        set_entry = directory.set
         for entry in entries:
-            name, ino, last, raw = entry.name, entry.ino, entry.cookie, entry.attr
+            name, ino, last_cookie, raw = entry.name, entry.ino, entry.cookie, entry.attr
             attr = self._learn(ino, raw, tick) if raw else None
-            if still or not hit(name, asked):
-                place(DirItem(name, ino, entry.type, last, attr))
+            if is_unchanged or not is_overtaken(name, marks_tick):
+                set_entry(DirItem(name, ino, entry.type, last_cookie, attr))
             else:
-                directory.withhold(DirItem(name, ino, entry.type, last, None))
-        directory.page_done(last, response.eof or not entries)
+                directory.withhold(DirItem(name, ino, entry.type, last_cookie, None))
+        directory.page_done(last_cookie, response.eof or not entries)
         self._dirs.grown(directory, len(entries))
 
     def _learn(self, ino: int, raw: bytes, tick: int) -> Attr:
@@ -386,7 +398,10 @@ class Listings:
             self._start_prefetch(directory)
 
     def _next_page(self, directory: CachedDirectory) -> int:
-        """The size of the page to prefetch for lookups. While they hit, it can wait, and may then bring chunks too."""
+        """Return the size of the next page to prefetch for lookups, or 0.
+
+        While lookups still hit, the page is postponed. By then it may be worth fetching with the files' first chunks.
+        """
         is_ahead = len(directory.prefetched) > self._page_entries // 4 and directory.credit.misses <= UNPAID_MISSES
         return 0 if is_ahead else self._credit.next_page(directory.credit)
 
@@ -404,11 +419,11 @@ class Listings:
             if directory.page is None and directory.cursor == END:
                 directory.relist()
             while directory.cursor != END and not directory.huge and (size := self._next_page(directory)):
-                before = directory.cursor
+                old_cursor = directory.cursor
                 if directory.page is None:
                     self._start_page(directory, on_credit=size)
                 await self.page(directory, raising=True)
-                if directory.cursor == before:
+                if directory.cursor == old_cursor:
                     return
         except FsError:
             return  # the next listing will report it
@@ -417,13 +432,13 @@ class Listings:
             directory.misses = 0
 
     def extend_lookup(self, directory: CachedDirectory, lookup: pb.Lookup) -> None:
-        """Have a lookup ask for what `looked_up` can use."""
+        """Make a lookup also request the first chunk and the cookie, if `looked_up` can use them."""
         if self._prefetches and not self._cache.always_asks:
             lookup.first_chunk = self._credit.pays_for_chunks and self._uses_chunks
             lookup.cookie = self._credit.has_failed(directory.credit)
 
     def looked_up(self, directory: CachedDirectory, ino: int, response: pb.Response) -> None:
-        """Keep the chunk in the answer to a lookup, and prefetch the next entries for a reader in order."""
+        """Cache the chunk in a lookup's answer, and prefetch the next entries if the program follows the listing's order."""
         if response.first_chunk:
             self._credit.spend_chunks(1)
             self._ahead.add_looked_up(ino, response)
@@ -432,19 +447,20 @@ class Listings:
             self._cache.start_now(self._follow(directory, response.cookie, size), "reading a directory ahead")
 
     async def _follow(self, directory: CachedDirectory, after: int, size: int) -> None:
-        """Cache a page's entries as if they had been looked up. They are no part of the listing."""
-        tick, asked = self._attrs.tick, directory.ask()
+        """Cache a page's entries as if they had been looked up. They are not part of the listing."""
+        tick = self._attrs.tick
+        marks_tick = directory.ask()
         try:
             entries = (await self._meta.read(page_request(directory.ino, after, size))).entries
             for entry in entries:
-                if entry.attr and not directory.marks.hit(entry.name, asked):
+                if entry.attr and not directory.marks.hit(entry.name, marks_tick):
                     directory.set(DirItem(entry.name, entry.ino, entry.type, 0, self._learn(entry.ino, entry.attr, tick)))
                     directory.prefetched.add(entry.name)
             self._dirs.grown(directory, len(entries))
             if entries and directory.names:  # unless the directory was full, and has shed them
                 directory.credit.position = entries[-1].cookie
         except FsError:
-            directory.credit.misses = 0  # a grant may allow only lookups here, so do not try again after each
+            directory.credit.misses = 0  # the grant may allow only lookups here, so do not retry after every miss
         finally:
             directory.filling = False
             directory.answered()
@@ -452,8 +468,11 @@ class Listings:
     # lookahead
 
     def first_read(self, attr: Attr, *, is_requested: bool = False) -> ChunkMap | None:
-        """Note the first read of a file of which the mount knows only these current attributes. Returns the map of its first
-        chunk, if it is here already. The file then had a name outside the trash. `is_requested`: by a warm-up."""
+        """Record the first read of a file, and return the map of its first chunk if that was prefetched.
+
+        `attr` are the file's current attributes. A returned map also proves that the file had a name outside the trash.
+        `is_requested` is true for a warm-up.
+        """
         if not (self._prefetches or is_requested):
             return None
         chunk, is_hit = self._ahead.take(attr)
@@ -464,7 +483,7 @@ class Listings:
             directory = self._dirs.at(parent)
             directory.credit.is_read = True
             self._credit.earn(directory.credit, is_hit=is_hit)
-            self._look_into(directory)
+            self._maybe_start_walk(directory)
         return _map_of(chunk)
 
     def look_ahead(self, directory: CachedDirectory) -> None:
@@ -473,7 +492,7 @@ class Listings:
         if is_wanted and (size := self._credit.next_page(directory.credit)):
             self._start_page(directory, on_credit=size)
 
-    def _look_into(self, directory: CachedDirectory) -> None:
+    def _maybe_start_walk(self, directory: CachedDirectory) -> None:
         ino = directory.ino
         if ino not in self._walks and len(self._walks) < _WALKS_MAX and self._looks_ahead:
             progress = self._ahead.progress(ino)
@@ -482,20 +501,20 @@ class Listings:
 
     def known_map(self, ino: int) -> ChunkMap | None:
         """The map of a file's first chunk, if it is cached."""
-        if (known := self._cache.opens.get(ino)) is not None:
-            return known.first
+        if (entry := self._cache.opens.get(ino)) is not None:
+            return entry.first
         attr = self._attrs.get(ino)
         return None if attr is None else _map_of(self._ahead.peek(attr))
 
     async def with_maps(self, ino: int) -> list[DirItem] | None:
-        """Fetch a directory for `known_map`, as far as there is room. Returns its entries, if all are cached."""
+        """Prefetch a directory's chunk maps for `known_map`, while there is room. Return its entries, if all are cached."""
         while ino in self._walks:
             await asyncio.wait([self._walks[ino]])
         await asyncio.wait([self._start_walk(ino, self._fetch_chunks(ino, is_requested=True))])
         return await self.cached_entries(ino)
 
     async def cached_entries(self, ino: int) -> list[DirItem] | None:
-        """A directory's entries, if all are cached once the lookahead has fetched what is paid for."""
+        """Wait for a running lookahead of the directory, and return its entries if all are cached."""
         if ino in self._walks:
             await asyncio.wait([self._walks[ino]])
         directory = self._dirs.get(ino)
@@ -533,8 +552,11 @@ class Listings:
                 await self._fetch_chunks(child, 1)
 
     async def _fetch_chunks(self, ino: int, pages: int = _WALK_PAGES_MAX, *, is_requested: bool = False) -> None:
-        """Read pages with the files' first chunks. They also extend the cached listing, if that ends where they begin.
-        `is_requested`: the caller needs them all, so they take no credit."""
+        """Read pages with the files' first chunks. A page also extends the cached listing, if it begins at that listing's
+        cursor.
+
+        With `is_requested`, the caller needs all pages, so they cost no prefetch credit.
+        """
         try:
             for _ in range(pages):
                 after = self._ahead.progress(ino).cursor

@@ -52,8 +52,8 @@ class Key(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Asked:
-    """A lock request in progress. `closed`: its handle was closed, so the lock has to be released when it is granted."""
+class PendingLock:
+    """A lock request in progress. `closed` is set when its handle is closed, so that the lock is released once granted."""
 
     key: Key
     fh: int
@@ -61,13 +61,13 @@ class Asked:
 
 
 class LockLog(Protocol):
-    """Learns of every lock that the service may hold for this mount, so that another process could release it."""
+    """Records every lock that the service may hold for this mount, so that a successor can release it after a takeover."""
 
     def locking(self, key: Key, fh: int) -> None:
         """Record that a lock is about to be requested."""
 
     def locked_through(self, key: Key, handles: Collection[int]) -> None:
-        """Record that the owner has locks through these handles at most."""
+        """Record that the owner holds no locks except through these handles."""
 
     def waiting(self, seq: int) -> None: ...
     def waited(self, seq: int) -> None: ...
@@ -76,7 +76,7 @@ class LockLog(Protocol):
 
 
 class Locks:
-    """Wraps the flush and release of `files`."""
+    """Implements file locks. It wraps the flush and release of `files`, because closing a file releases locks."""
 
     def __init__(self, cache: MetadataCache, files: FileTable) -> None:
         self._cache = cache
@@ -86,8 +86,8 @@ class Locks:
         self._by_handle: dict[int, set[Key]] = {}
         self._lost: dict[Key, set[int]] = {}
         self._closing: dict[int, set[asyncio.Task[object]]] = {}  # by inode: releases of closed handles' locks
-        self._asked: set[Asked] = set()
-        #: by seq: True when the lock is granted, False when it never will be
+        self._pending: set[PendingLock] = set()
+        #: The waiting requests, by seq. A future resolves to True when the lock is granted, and to False if it never will be.
         self._waits: dict[int, asyncio.Future[bool]] = {}
         self._queued: set[int] = set()  # the waits that the service has confirmed
         self._resets = 0
@@ -97,30 +97,30 @@ class Locks:
     # calls
 
     async def getlk(self, ino: int, fh: int, lock: LockRange) -> LockRange:
-        await self._closed(ino)
-        asked = pb.GetLock(
+        await self._wait_for_releases(ino)
+        query = pb.GetLock(
             ino=ino, owner=lock.owner, kind=pb.LockKind.ValueType(lock.kind), type=lock.type, first=lock.first, last=lock.last
         )
-        found = (await self._meta.read(pb.Request(get_lock=asked))).lock
-        if found.type == F_UNLCK:
+        conflict = (await self._meta.read(pb.Request(get_lock=query))).lock
+        if conflict.type == F_UNLCK:
             return lock._replace(type=F_UNLCK)
-        return LockRange(0, lock.kind, found.type, found.first, found.last, found.pid)
+        return LockRange(0, lock.kind, conflict.type, conflict.first, conflict.last, conflict.pid)
 
     def setlk(self, ino: int, fh: int, lock: LockRange, *, wait: bool) -> Awaitable[None] | None:
         key = Key(ino, lock.kind, lock.owner)
         if self._lost.pop(key, None) is not None:
             raise FsError(errno.EIO, "the session ended, and with it the locks")
         if lock.type != F_UNLCK:
-            return self._take(key, fh, lock, wait=wait)
-        return self._give_back(key, fh, lock) if key in self._held else None
+            return self._acquire(key, fh, lock, wait=wait)
+        return self._unlock(key, fh, lock) if key in self._held else None
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
-        if self._held or self._asked:
+        if self._held or self._pending:
             key = Key(ino, LOCK_RECORD, lock_owner)
-            for asked in self._asked:  # closing another handle of the file leaves the wait alone, as in Linux
-                asked.closed = asked.closed or (asked.key == key and asked.fh == fh)
+            for pending in self._pending:  # closing another handle of the file leaves the wait alone, as in Linux
+                pending.closed = pending.closed or (pending.key == key and pending.fh == fh)
             if key in self._held:
-                return self._give_back(key, fh, _everything(key))
+                return self._unlock(key, fh, _unlock_all(key))
         if self._lost:
             self._lost.pop(Key(ino, LOCK_RECORD, lock_owner), None)
         return self._files.flush(ino, fh, lock_owner)
@@ -130,89 +130,102 @@ class Locks:
             self.log.closed(fh)
         if self._lost:
             self._lost = {key: handles for key, handles in self._lost.items() if handles != {fh}}
-        for asked in self._asked:
-            asked.closed = asked.closed or asked.fh == fh
+        for pending in self._pending:
+            pending.closed = pending.closed or pending.fh == fh
         keys = self._by_handle.pop(fh, None) if self._by_handle else None
         if not keys:
             self._files.release(ino, fh)
             return
         self._files.stop_writing(fh)
         stored = self._files.fsync(ino, fh, False)
-        giving = self._cache.run_in_background(self._release(ino, fh, keys, stored), f"releasing the locks of inode {ino}")
-        self._closing.setdefault(ino, set()).add(giving)
-        giving.add_done_callback(lambda done: self._given_up(ino, done))
+        releasing = self._cache.run_in_background(self._release(ino, fh, keys, stored), f"releasing the locks of inode {ino}")
+        self._closing.setdefault(ino, set()).add(releasing)
+        releasing.add_done_callback(lambda task: self._on_released(ino, task))
 
-    # taking
+    # acquiring
 
-    async def _take(self, key: Key, fh: int, lock: LockRange, *, wait: bool) -> None:
-        """Store written data first if the owner already holds a lock: this may downgrade it."""
-        await self._closed(key.ino)
+    async def _acquire(self, key: Key, fh: int, lock: LockRange, *, wait: bool) -> None:
+        """Acquire a lock. If the owner already holds one, store written data first, because this may downgrade it."""
+        await self._wait_for_releases(key.ino)
         if key in self._held:
             await self._store(key.ino, fh)
         tick = self._cache.attrs.tick
-        request = _set(key.ino, lock, wait=wait)
-        self._asked.add(asked := Asked(key, fh))
+        request = _set_lock_request(key.ino, lock, wait=wait)
+        pending = PendingLock(key, fh)
+        self._pending.add(pending)
         try:
+            # Log before sending. Otherwise a crash could leave a granted lock that the successor does not know of.
             if self.log is not None:
                 self.log.locking(key, fh)
             if wait and (drained := self._meta.drained()) is not None:  # the service may not know the file yet
                 await drained
-            attr = bytes((await (self._wait(request) if wait else self._meta.change(request))).attr)
-            if asked.closed:
-                await self._meta.change(_set(key.ino, _everything(key), wait=False))
+            response = await (self._wait(request) if wait else self._meta.change(request))
+            attr = bytes(response.attr)
+            if pending.closed:
+                # The handle's FLUSH or RELEASE has already passed, so nothing else would release this lock.
+                await self._meta.change(_set_lock_request(key.ino, _unlock_all(key), wait=False))
                 raise FsError(errno.EINTR, "the file was closed before the lock was granted")
             self.adopt(key, fh)
         finally:
-            self._asked.remove(asked)
-            self._note(key)
+            self._pending.remove(pending)
+            self._update_log(key)
         if not attr:
             tick = self._cache.attrs.tick
             attr = bytes((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=key.ino)))).attr)
-        await self._see(attr, tick)
+        await self._catch_up(attr, tick)
 
     def adopt(self, key: Key, fh: int) -> None:
         """Record that the owner holds a lock through this handle."""
         self._held.setdefault(key, set()).add(fh)
         self._by_handle.setdefault(fh, set()).add(key)
 
-    def _note(self, key: Key) -> None:
-        """Call this when the service has answered."""
+    def _update_log(self, key: Key) -> None:
+        """Log the handles through which the owner holds or awaits locks. Call this after the service has answered."""
         if self.log is not None:
-            self.log.locked_through(key, {*self._held.get(key, ()), *(one.fh for one in self._asked if one.key == key)})
+            self.log.locked_through(
+                key, {*self._held.get(key, ()), *(pending.fh for pending in self._pending if pending.key == key)}
+            )
 
     async def _wait(self, request: pb.Request) -> pb.Response:
-        """Send `request` and return the answer once the lock is held. If cancelled: FsError EINTR, or the lock after all."""
-        asked = self._meta.change(request)
+        """Send `request`, and return its answer once the lock is held.
+
+        If the wait is canceled, raise EINTR, unless the lock was already granted.
+        """
+        answer = self._meta.change(request)
         seq, resets = request.seq, self._resets
         granted = self._waits[seq] = asyncio.get_running_loop().create_future()
         if self.log is not None:
             self.log.waiting(seq)
         try:
-            response = await asyncio.shield(asked)
+            response = await asyncio.shield(answer)
             if response.queued:
                 self._queued.add(seq)
+                # If the stream was lost meanwhile, the grant may have been lost with it, and `stream_lost` has skipped this
+                # request. Without a poll, it could wait forever.
                 if resets != self._resets:
-                    self._ask(seq)
+                    self._start_poll(seq)
                 if not await asyncio.shield(granted):
                     raise FsError(errno.EIO, "the session ended before the lock was granted")
             return response
         except asyncio.CancelledError:
-            return await self._give_up(asked, seq)
+            return await self._cancel_wait(answer, seq)
         finally:
             del self._waits[seq]
             self._queued.discard(seq)
             if self.log is not None:
                 self.log.waited(seq)
 
-    async def _give_up(self, asked: asyncio.Future[pb.Response], seq: int) -> pb.Response:
-        """Cancel the wait, unless the lock was granted before. The request must have its answer first: it may be waiting for
-        a lease, and the cancellation would overtake it."""
-        response = await asked
+    async def _cancel_wait(self, answer: asyncio.Future[pb.Response], seq: int) -> pb.Response:
+        """Cancel a wait and raise EINTR, unless the lock was already granted.
+
+        The request must be answered first. It may be waiting for a lease, and the cancellation would then overtake it.
+        """
+        response = await answer
         if response.queued and not (await self._meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))).already_granted:
             raise FsError(errno.EINTR)
         return response
 
-    async def _see(self, raw: bytes, tick: int) -> None:
+    async def _catch_up(self, raw: bytes, tick: int) -> None:
         """Bring this mount's and the kernel's view of the file at least up to the state at the grant."""
         attr = self._cache.learn(raw, tick)
         version = data_version_of(attr)
@@ -233,17 +246,17 @@ class Locks:
         if not done and (cleared := kernel.cleared([attr.ino, *self._cache.files])) is not None:
             await cleared
 
-    # giving back
+    # releasing
 
-    async def _give_back(self, key: Key, fh: int, lock: LockRange) -> None:
-        """Store written data, then release the lock. If storing fails, release the lock all the same and raise the error."""
+    async def _unlock(self, key: Key, fh: int, lock: LockRange) -> None:
+        """Store written data, then release the lock. If storing fails, release the lock anyway and raise the error."""
         try:
             await self._store(key.ino, fh)
         finally:
             if lock.first == 0 and lock.last == LAST:
                 self._forget(key)
-            await self._meta.change(_set(key.ino, lock, wait=False))
-            self._note(key)
+            await self._meta.change(_set_lock_request(key.ino, lock, wait=False))
+            self._update_log(key)
 
     async def _store(self, ino: int, fh: int) -> None:
         storing = self._files.fsync(ino, fh, False)
@@ -258,20 +271,22 @@ class Locks:
             try:
                 for key in keys:
                     self._forget(key)
-                await asyncio.gather(*(self._meta.change(_set(ino, _everything(key), wait=False)) for key in keys))
+                await asyncio.gather(*(self._meta.change(_set_lock_request(ino, _unlock_all(key), wait=False)) for key in keys))
                 for key in keys:
-                    self._note(key)
+                    self._update_log(key)
             finally:
                 self._files.release(ino, fh)  # after the locks: the service must not reap a file that is locked
 
-    def _given_up(self, ino: int, giving: asyncio.Task[object]) -> None:
-        self._closing[ino].discard(giving)
+    def _on_released(self, ino: int, releasing: asyncio.Task[object]) -> None:
+        self._closing[ino].discard(releasing)
         if not self._closing[ino]:
             del self._closing[ino]
 
-    async def _closed(self, ino: int) -> None:
-        """Wait until the locks of closed handles are released: close(2) has returned, so they must not conflict. After
-        CLOSING_MAX_S they may still conflict, because data written under a lock could not be stored."""
+    async def _wait_for_releases(self, ino: int) -> None:
+        """Wait until the locks of closed handles are released. Their close(2) has returned, so they must not conflict.
+
+        The wait ends after CLOSING_MAX_S, because a release can be stuck behind data that cannot be stored.
+        """
         closing = self._closing.get(ino)
         if closing:
             await asyncio.wait(closing, timeout=CLOSING_MAX_S)
@@ -292,17 +307,20 @@ class Locks:
             waiting.set_result(True)
 
     def stream_lost(self) -> None:
-        """Ask about each queued lock, since its grant may have been missed. A request without an answer may not be in the queue
-        yet, which would look like a grant. `_wait` asks for it later."""
+        """Poll each queued lock, because its grant may have been lost with the stream.
+
+        Unanswered requests are skipped: one that is not in the queue yet would look granted. `_wait` polls those after their
+        answer.
+        """
         self._resets += 1
         for seq in self._queued:
-            self._ask(seq)
+            self._start_poll(seq)
 
-    def _ask(self, seq: int) -> None:
-        """Ask whether the lock is still waited for."""
-        self._cache.run_in_background(self._look(seq), "requesting a lock that others hold")
+    def _start_poll(self, seq: int) -> None:
+        """Ask the service in the background whether this request is still queued."""
+        self._cache.run_in_background(self._poll(seq), "requesting a lock that others hold")
 
-    async def _look(self, seq: int) -> None:
+    async def _poll(self, seq: int) -> None:
         response = await self._meta.read(pb.Request(lock_wait=pb.LockWait(seq=seq)))
         if not response.queued:
             self._granted(seq)
@@ -319,7 +337,7 @@ class Locks:
         self._by_handle.clear()
 
 
-def _set(ino: int, lock: LockRange, *, wait: bool) -> pb.Request:
+def _set_lock_request(ino: int, lock: LockRange, *, wait: bool) -> pb.Request:
     owner, kind, type_, first, last, pid = lock
     return pb.Request(
         set_lock=pb.SetLock(
@@ -328,5 +346,5 @@ def _set(ino: int, lock: LockRange, *, wait: bool) -> pb.Request:
     )
 
 
-def _everything(key: Key) -> LockRange:
+def _unlock_all(key: Key) -> LockRange:
     return LockRange(key.owner, key.kind, F_UNLCK, 0, LAST, 0)

@@ -46,10 +46,10 @@ if TYPE_CHECKING:
     from keelfs.client.session.meta_api import MetaApi
 
 _SOON_S: Final = 2.0
-_AWAY_S: Final = 5.0
-_PIECE: Final = 500
+_UNREACHABLE_S: Final = 5.0
+_INVALIDATION_BATCH: Final = 500
 _PAGES_MAX: Final = 100_000
-#: With a kernel, whose FORGET removes entries. About 100 bytes each.
+#: The limit of `pages` if there is a kernel, whose FORGET removes entries. Each takes about 100 bytes.
 _KERNEL_PAGES_MAX: Final = 4_000_000
 _TARGETS_MAX: Final = 20_000
 
@@ -69,7 +69,7 @@ class MetadataCache:
         kernel_ttl_s: float = 0.0,
         hold_after_s: float = HOLD_AFTER_S,
     ) -> None:
-        """`kernel_ttl_s`: how long the kernel caches attributes that are not invalidated."""
+        """`kernel_ttl_s` is how long the kernel caches attributes that are not invalidated."""
         self.meta = meta
         meta.events.notification.subscribe(self.notified)
         meta.events.in_effect.subscribe(self.in_effect)
@@ -94,7 +94,7 @@ class MetadataCache:
         self.pages: Recent[int, int] = Recent(_PAGES_MAX)
         self._expires_soon = kernel_ttl_s <= _SOON_S
         self._reset_s = -_SOON_S  # when notifications were last missed, by the loop's clock
-        self._doubted: set[int] = set()  # the inodes that the kernel cached before a reset
+        self._cached_before_reset: set[int] = set()  # the inodes that the kernel cached before a reset
         self._tasks = BackgroundTasks()
         data.on_commit = self.committed
         self.reservation = reservation or QuotaReservation(meta)
@@ -117,6 +117,7 @@ class MetadataCache:
             file = self.files.get(ino)
             if file is not None:
                 newest = self.refresh(file, newest, tick)
+                # If an invalidation has overtaken the answer, the file must stay stale, or reads would miss that change.
                 if self.attrs.fresh(ino, tick):
                     file.stale = False
         return newest
@@ -124,7 +125,9 @@ class MetadataCache:
     def refresh(self, file: OpenFile, attr: Attr, tick: int) -> Attr:
         """Apply attributes that were requested at `tick` to an open file. Returns the newest known ones."""
         if attr.version < file.attr.version and not self.attrs.fresh(file.ino, tick):
-            attr = file.attr  # the kernel would cache the late answer, if only the end of a watch has overtaken it
+            # The answer is outdated. If only the end of a watch has overtaken it, the kernel got no invalidation and would
+            # cache it.
+            attr = file.attr
         elif file.comparisons:
             self.invalidate_if_changed(file, attr)
         file.refresh(attr)
@@ -155,8 +158,11 @@ class MetadataCache:
         return attr if file is None else file.local(attr)
 
     def committed(self, attr: Attr, moved: bool = False) -> None:
-        """Cache the attributes that a commit of this mount returned; `moved`: see DataPath.on_commit. Call this as soon as the
-        answer arrives: later changes in the same log entry have the same version and must be learnt afterwards."""
+        """Cache the attributes that a commit of this mount has returned. See DataPath.on_commit for `moved`.
+
+        Call this as soon as the answer arrives. Later changes in the same log entry have the same version, so their attributes
+        must be cached afterwards.
+        """
         ino = attr.ino
         file = self.files.get(ino)
         if file is not None:
@@ -164,7 +170,7 @@ class MetadataCache:
             file.attr_dropped = file.pages_dropped = False
             # The change that made the file stale may be newer than the commit.
             if file.stale:
-                self.attrs.drop(ino)  # what was learnt before this commit is out of date in any case
+                self.attrs.drop(ino)  # what was cached before this commit is out of date in any case
             else:
                 self.attrs.put(ino, attr, self.attrs.tick)
             if not file.dirty:
@@ -211,18 +217,18 @@ class MetadataCache:
     # notifications
 
     def notified(self, notification: pb.Notification) -> None:
-        what = notification.WhichOneof("what")
-        if what == "inval_inode":
+        kind = notification.WhichOneof("what")
+        if kind == "inval_inode":
             self._changed(notification.inval_inode.ino, notification.inval_inode.data)
             if notification.inval_inode.whole_snapshot:
                 self._snapshot_deleted(notification.inval_inode.ino >> INO_BITS)
-        elif what == "lock_granted" and self.on_lock_granted is not None:
+        elif kind == "lock_granted" and self.on_lock_granted is not None:
             self.on_lock_granted(notification.lock_granted.seq)
-        elif what == "limits_changed":
+        elif kind == "limits_changed":
             self.reservation.limits_changed(notification.limits_changed.limited)
-        elif what == "quota_wanted":
+        elif kind == "quota_wanted":
             self.reservation.wanted(notification.quota_wanted.pool)
-        elif what == "inval_entry":
+        elif kind == "inval_entry":
             entry = notification.inval_entry
             parent, name = entry.parent, entry.name
             self.dirs.doubt(parent, name)
@@ -231,20 +237,29 @@ class MetadataCache:
                 self.kernel.invalidate_entry(parent, name)
 
     def in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
-        """What to wait for until no program sees the state before these invalidations, which have been `notified`. None:
-        nothing. The caches here are current already, the kernel's need a moment."""
+        """Return an awaitable that completes when no program can see the state before these invalidations, or None if that is
+        already so.
+
+        `notified` has already updated the caches here, but the kernel drops its copies asynchronously. An earlier
+        acknowledgement would let another mount's change return while programs here still see the old state.
+        """
         if self.kernel is None:
             return None
         for notification in notifications:  # not in `notified`, which also gets this mount's own invalidations
             if ino := notification.inval_inode.ino:
                 self.kernel.note_remote_change(ino)
-        inodes = {one.inval_inode.ino or one.inval_entry.parent or one.watch_ended.ino for one in notifications}
+        inodes = {
+            notification.inval_inode.ino or notification.inval_entry.parent or notification.watch_ended.ino
+            for notification in notifications
+        }
         return self.kernel.cleared([ino for ino in inodes if ino])
 
     def holds_follow(self, notifications: Sequence[pb.Notification]) -> bool:
         """Whether these invalidations concern an open file that the service does not hold yet."""
-        late = self.late_holds.files
-        return bool(late) and any(self.files.get(one.inval_inode.ino) in late for one in notifications)
+        unreported = self.late_holds.files
+        return bool(unreported) and any(
+            self.files.get(notification.inval_inode.ino) in unreported for notification in notifications
+        )
 
     def forget(self, ended: pb.WatchEnded) -> set[int]:
         """Forget the names and attributes that a watch has covered. Returns the inodes of the entries."""
@@ -292,7 +307,7 @@ class MetadataCache:
             self.kernel.invalidate_inode(ino, data=data, old_size=old_size)
 
     def shown_size(self, ino: int) -> int:
-        """The largest size that the kernel may have got for a file since its last change; 0 if it has got none."""
+        """Return the largest size that the kernel may have received for a file since its last change, or 0 if none."""
         attr, file = self.attrs.get(ino), self.files.get(ino)
         size = size_of(attr) if attr is not None and type_of(attr) != DIRECTORY_TYPE else 0
         return size if file is None else max(size, file.shown_size)
@@ -310,13 +325,16 @@ class MetadataCache:
             self.kernel.expire_names()
 
     def forget_all(self, kept: Collection[int] = ()) -> None:
-        """Clear the caches, since notifications may have been missed. `pages` stays: the next open compares the versions.
-        `kept`: the open files whose pages the kernel may keep."""
+        """Clear the caches, because notifications may have been missed.
+
+        `pages` is not cleared, since the next open compares the versions. `kept` are the open files whose pages the kernel may
+        keep.
+        """
         self._reset_s = asyncio.get_running_loop().time()
         if self.kernel is not None:
             self.kernel.expire_names()
             if not self._expires_soon:
-                self._doubted.update(self.attrs.inodes())
+                self._cached_before_reset.update(self.attrs.inodes())
             for ino in {handle.ino for handle in self.handles.dirs.values() if handle.fills is not None}:
                 self.kernel.invalidate_inode(ino, data=True)  # rewinddir(3) sends no request
         self.attrs.clear()
@@ -343,20 +361,20 @@ class MetadataCache:
 
     def reconnected(self) -> None:
         """Invalidate the attributes that the kernel cached before the reset, now that the service answers again."""
-        doubted, self._doubted = list(self._doubted), set()
+        inodes, self._cached_before_reset = list(self._cached_before_reset), set()
         if self.kernel is not None:
             # The root was answered from memory. A program reaches its working directory without a lookup.
             for ino in {self.root, *self.attrs.former.keys()}:
                 self.kernel.invalidate_inode(ino, data=False)
-        if self.kernel is not None and doubted:
-            self.run_in_background(self.expire_attributes(doubted), "invalidating the kernel's cache")
+        if self.kernel is not None and inodes:
+            self.run_in_background(self.expire_attributes(inodes), "invalidating the kernel's cache")
 
     async def expire_attributes(self, inodes: list[int]) -> None:
-        """Invalidate the kernel's attributes, in pieces: there may be many inodes, and other work must not wait for all."""
+        """Invalidate the kernel's attributes, in batches, so that a long list does not block the event loop."""
         if self.kernel is not None:
             for count, ino in enumerate(inodes, 1):
                 self.kernel.invalidate_inode(ino, data=False)
-                if not count % _PIECE:
+                if not count % _INVALIDATION_BATCH:
                     await asyncio.sleep(0)
 
     # background work
@@ -367,28 +385,28 @@ class MetadataCache:
         if waiting is not None:
             await waiting
 
-    def run_in_background(self, work: Awaitable[object], what: str) -> asyncio.Task[object]:
+    def run_in_background(self, work: Awaitable[object], description: str) -> asyncio.Task[object]:
         """Run `work` in the background; a failure is logged."""
-        return self._tasks.start(self._logged(work, what))
+        return self._tasks.start(self._logged(work, description))
 
-    def start_now(self, work: Awaitable[None], what: str) -> asyncio.Task[object] | None:
+    def start_now(self, work: Awaitable[None], description: str) -> asyncio.Task[object] | None:
         """Run `work` here until it has to wait, and then in the background. Returns its task, or None if it has ended."""
-        started = eager.start(self._logged(work, what))
+        started = eager.start(self._logged(work, description))
         return self._tasks.add(started) if isinstance(started, asyncio.Task) else None
 
-    async def _logged(self, work: Awaitable[object], what: str) -> object:
+    async def _logged(self, work: Awaitable[object], description: str) -> object:
         try:
             return await work
         except Exception as error:
-            _log.warning("a background task failed", what=what, why=str(error) or type(error).__name__)
+            _log.warning("a background task failed", what=description, why=str(error) or type(error).__name__)
             return None
 
     async def settled(self) -> None:
         """Wait for all background work. While the metadata service is unreachable, wait only if there is dirty data."""
         while self._tasks:
-            done, left = await asyncio.wait(set(self._tasks), timeout=_AWAY_S)
+            done, pending = await asyncio.wait(set(self._tasks), timeout=_UNREACHABLE_S)
             if not done and not self.meta.connected and not any(file.dirty for file in self.files.values()):
-                for task in left:
+                for task in pending:
                     task.cancel()
-                await asyncio.wait(left)
+                await asyncio.wait(pending)
                 return

@@ -29,7 +29,7 @@ NAME_MAX: Final = 255
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
 RENAME_WHITEOUT: Final = 4
-#: The start of the hidden name of `link_over`.
+#: The prefix of the temporary name that `link_over` uses.
 STAGED: Final = b".keelfs-upload-"
 #: Names that exist although no listing contains them: always ask the metadata service.
 _UNLISTED: Final = (b".", b"..", b".trash", b".snapshots")
@@ -81,7 +81,7 @@ class Namespace:
         directory = self._dirs.at(parent)
         self._listings.look_ahead(directory)
         if directory.page is not None:
-            # The listing is being read anyway: the page under way may contain this name.
+            # The listing is being read anyway: the page in flight may contain this name.
             await self._listings.page(directory)
             item = directory.names.get(name)
             attr = None if item is None else self._attrs.get(item.ino)
@@ -97,7 +97,7 @@ class Namespace:
     async def ask_server(self, directory: CachedDirectory, name: bytes, caller: Caller) -> Attr | None:
         """Look the name up at the server, even if it is cached."""
         tick = self._attrs.tick
-        asked = directory.ask()
+        marks_tick = directory.ask()
         hold = self._repeated_lookups.begin(caller.pid)
         try:
             request = pb.Request(lookup=pb.Lookup(parent=directory.ino, name=name, cred=cred_of(caller), hold=hold))
@@ -106,14 +106,16 @@ class Namespace:
             attr = self._cache.learn(response.attr, tick)
             if hold:
                 self._repeated_lookups.found(attr.ino)
-            if name not in _UNLISTED and not directory.marks.hit(name, asked):
+            # If the name changed while the request was in flight, its invalidation has already passed. A cached answer would
+            # then stay outdated.
+            if name not in _UNLISTED and not directory.marks.hit(name, marks_tick):
                 directory.set(DirItem(name, attr.ino, type_of(attr), 0, attr))
                 self._dirs.grown(directory, 1)
                 self._listings.looked_up(directory, attr.ino, response)
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
-            if not directory.marks.hit(name, asked):
+            if not directory.marks.hit(name, marks_tick):
                 directory.remove(name)
                 self._dirs.grown(directory, 1)
             return None
@@ -129,10 +131,10 @@ class Namespace:
         if answer.done() and answer.exception() is None:  # under a lease
             return answer.result(), False
         places = [(self._dirs.at(parent), name) for parent, name in names]
-        asked = [directory.ask() for directory, _ in places]
+        ticks = [directory.ask() for directory, _ in places]
         try:
             response = await answer
-            overtaken = any(directory.marks.hit(name, tick) for (directory, name), tick in zip(places, asked, strict=True))
+            overtaken = any(directory.marks.hit(name, tick) for (directory, name), tick in zip(places, ticks, strict=True))
         except BaseException:
             for parent, name in names:
                 self._dirs.doubt(parent, name)
@@ -159,34 +161,34 @@ class Namespace:
     ) -> Awaitable[tuple[Attr, pb.Response]]:
         """Create the file only; file_io.py opens it."""
         request = pb.Request()
-        made = request.create  # filled in place: nested constructors take twice as long
-        made.parent, made.name, made.mode, made.umask, made.exclusive = parent, name, mode, umask, exclusive
-        made.cred.CopyFrom(cred_of(caller))
+        create = request.create  # filled in place: nested constructors take twice as long
+        create.parent, create.name, create.mode, create.umask, create.exclusive = parent, name, mode, umask, exclusive
+        create.cred.CopyFrom(cred_of(caller))
         return self.make(request, parent, name)
 
     async def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Attr:
-        made = pb.MkDir(parent=parent, name=name, mode=mode, umask=umask, cred=cred_of(caller))
+        mkdir = pb.MkDir(parent=parent, name=name, mode=mode, umask=umask, cred=cred_of(caller))
         tick = self._attrs.tick
-        attr, _ = await self.make(pb.Request(mkdir=made), parent, name)
+        attr, _ = await self.make(pb.Request(mkdir=mkdir), parent, name)
         self._cache.reservation.made(attr.ino, parent)
         if self._attrs.fresh(attr.ino, tick):  # otherwise it may have been changed already
             self._dirs.made(attr.ino)
         return attr
 
     async def mknod(self, parent: int, name: bytes, mode: int, umask: int, rdev: int, caller: Caller) -> Attr:
-        made = pb.MkNod(parent=parent, name=name, mode=mode, umask=umask, rdev=rdev, cred=cred_of(caller))
-        attr, _ = await self.make(pb.Request(mknod=made), parent, name)
+        mknod = pb.MkNod(parent=parent, name=name, mode=mode, umask=umask, rdev=rdev, cred=cred_of(caller))
+        attr, _ = await self.make(pb.Request(mknod=mknod), parent, name)
         return attr
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr:
-        made = pb.SymLink(parent=parent, name=name, target=target, cred=cred_of(caller))
-        attr, _ = await self.make(pb.Request(symlink=made), parent, name)
+        symlink = pb.SymLink(parent=parent, name=name, target=target, cred=cred_of(caller))
+        attr, _ = await self.make(pb.Request(symlink=symlink), parent, name)
         self._cache.targets.put(attr.ino, target)
         return attr
 
     async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Attr:
-        made = pb.Link(ino=ino, parent=parent, name=name, cred=cred_of(caller))
-        attr, _ = await self.make(pb.Request(link=made), parent, name)
+        link = pb.Link(ino=ino, parent=parent, name=name, cred=cred_of(caller))
+        attr, _ = await self.make(pb.Request(link=link), parent, name)
         file = self._files.get(ino)
         if file is not None:
             file.unlinked = False
@@ -228,11 +230,14 @@ class Namespace:
         await self._rename(parent, name, parent2, name2, flags, caller)
 
     async def link_over(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
-        """Give a file whose data is stored a name that another file may have. No request does that, so it gets a hidden name
-        first. Link and rename are queued together, and share a frame unless the limit of requests in flight parts them. Only
-        then can a crash of this process leave the hidden name."""
+        """Link a file whose data is stored to `name`, and replace any file that has this name.
+
+        No single request does that, so the file is linked to a hidden name and then renamed. Both requests are queued together,
+        and share a frame unless the limit of requests in flight separates them. Only then can a crash of this process leave the
+        hidden name behind.
+        """
         hidden = STAGED + secrets.token_hex(8).encode()
-        async with self._cache.late_holds:  # so that the rename need not wait for reports
+        async with self._cache.late_holds:  # report cached opens now, so that the rename need not wait for that
             steps = self.link(ino, parent, hidden, caller), self._rename(parent, hidden, parent, name, 0, caller)
             outcomes = await asyncio.gather(*steps, return_exceptions=True)
         for outcome in outcomes:
@@ -243,10 +248,10 @@ class Namespace:
 
     async def _rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
         tick = self._attrs.tick
-        moving = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
+        rename = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
         entries = {(parent, name), (parent2, name2)}
         async with self._cache.late_holds, self.renames.renaming(entries):
-            response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))
+            response, overtaken = await self._change(pb.Request(rename=rename), (parent, name), (parent2, name2))
             if flags & RENAME_EXCHANGE or type_of(Attr(response.attr)) == DIRECTORY_TYPE:
                 self.renames.note_directory(entries)
         learn = self._cache.learn
@@ -259,7 +264,7 @@ class Namespace:
         if overtaken or (flags & RENAME_EXCHANGE and not response.other_attr):
             self._dirs.doubt(parent, name)
             self._dirs.doubt(parent2, name2)
-            if response.other_attr:  # no invalidation tells the author of it
+            if response.other_attr:  # this mount gets no invalidation for its own change
                 self._cache.unlinked(response.other_attr, tick)
         elif flags & RENAME_EXCHANGE:
             self._exchanged((parent, name), (parent2, name2), moved, learn(response.other_attr, tick))
@@ -270,10 +275,10 @@ class Namespace:
 
     async def _store_named(self, parent: int, name: bytes, caller: Caller) -> None:
         """Flush the file with this name. A program may rename a file before closing it; the data must precede the new name."""
-        found: DirItem | Attr | None = self._dirs.at(parent).names.get(name)
-        if found is None and any(file.dirty for file in self._files.values()):
-            found = await self._ask(parent, name, caller)
-        file = None if found is None else self._files.get(found.ino)
+        entry: DirItem | Attr | None = self._dirs.at(parent).names.get(name)
+        if entry is None and any(file.dirty for file in self._files.values()):
+            entry = await self._ask(parent, name, caller)
+        file = None if entry is None else self._files.get(entry.ino)
         if file is not None and file.dirty:
             async with file.exclusive:
                 await file.data.flush()

@@ -1,7 +1,7 @@
 """Lets a mount open a file for reading without waiting for the metadata service (docs/concepts/leases.md, "Cached opens").
 
 A file needs no request if its attributes are cached, and either the kernel has its pages or OpenCache has its map. LateHolds
-tells the service of such an open only if it lasts.
+reports such an open to the service only if the file stays open.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from keelfs.base.clock import Alarm
 from keelfs.client.files.open_files import OpenFile
 from keelfs.objects.slices import ChunkMap
 
-#: An open that lasts this long is reported. One that lasts half as long may be.
+#: A file that stays open this long is always reported. The report can come after half that time.
 HOLD_AFTER_S: Final = 0.01
 _FILES_MAX: Final = 160_000  # about 600 bytes each
 _EXTENTS_MAX: Final = 2
 
 
-class Described(NamedTuple):
-    """What the service said about a file. `first`: the map of chunk 0 at `data_version`, if it is small."""
+class OpenCacheEntry(NamedTuple):
+    """What a cached open needs to know about a file. `first` is the map of chunk 0 at `data_version`, if that map is small."""
 
     data_version: int
     first: ChunkMap | None
@@ -32,29 +32,31 @@ class OpenCache:
     """Caches what opens need. An entry is valid until the file is invalidated."""
 
     def __init__(self) -> None:
-        self._files: Recent[int, Described] = Recent(_FILES_MAX)
+        self._files: Recent[int, OpenCacheEntry] = Recent(_FILES_MAX)
         self.get, self.drop, self.clear = self._files.get, self._files.drop, self._files.clear
 
     def put(self, ino: int, data_version: int, first: ChunkMap | None = None) -> None:
         """Cache the service's description of a file that has a name. No invalidation may have overtaken the answer."""
-        self._files.put(ino, Described(data_version, _kept(first)))
+        self._files.put(ino, OpenCacheEntry(data_version, _if_small(first)))
 
     def update(self, ino: int, data_version: int, first: ChunkMap | None) -> None:
-        """Keep the map with which a file is closed. Compaction changes maps without an invalidation."""
-        known = self.get(ino)
-        if known is not None and first is not None and first is not known.first:
-            self._files.put(ino, Described(data_version, _kept(first)))
+        """Store a file's latest map when it is closed, because compaction changes maps without an invalidation."""
+        entry = self.get(ino)
+        if entry is not None and first is not None and first is not entry.first:
+            self._files.put(ino, OpenCacheEntry(data_version, _if_small(first)))
 
 
-def _kept(first: ChunkMap | None) -> ChunkMap | None:
+def _if_small(first: ChunkMap | None) -> ChunkMap | None:
     return None if first is None or first.inline or len(first.extents) > _EXTENTS_MAX else first
 
 
 class LateHolds:
-    """The open files that the service does not hold yet.
+    """The files with a cached open, which the service does not hold yet.
 
-    Use `async with` around a change that may leave a file without a name. The service does not wait for the reports of a
-    change's author. So this sends them first, and every open asks until the change has its answer."""
+    Use `async with` around a change that may remove a file's last name. The service does not wait for the reports of the mount
+    that makes the change, so it could free a file that is open here. The context therefore sends the reports first, and
+    disables cached opens until the change is answered.
+    """
 
     def __init__(self, after_s: float) -> None:
         self.on_due: Callable[[OpenFile], asyncio.Task[object]]  # starts the request for a file
@@ -62,7 +64,7 @@ class LateHolds:
         self._alarm = Alarm(self._tick)
         self._due: list[OpenFile] = []
         self.files: dict[OpenFile, asyncio.Task[object] | None] = {}  # with the request, once it is sent
-        self.removals = 0  # such changes that are under way
+        self.removals = 0  # the number of such changes in flight
 
     async def __aenter__(self) -> None:
         self.removals += 1
@@ -89,7 +91,10 @@ class LateHolds:
             self._alarm.set(self._after_s / 2)
 
     def _tick(self) -> None:
-        """Report the files that have been open since the last tick. A busy reader always has some file open."""
+        """Report the files that have stayed open since the last tick.
+
+        Newer files are skipped, because a busy reader has some file open at every tick.
+        """
         for file in self._due:
             if file in self.files and self.files[file] is None:
                 self.files[file] = self.on_due(file)
@@ -106,6 +111,6 @@ class LateHolds:
             self.files[file] = self.on_due(file)
 
     def reported(self) -> Awaitable[object]:
-        """Report the holds, of which there must be some. The result completes when the service has all of them."""
+        """Report all holds, and return an awaitable that completes when the service has them. `files` must not be empty."""
         self.report()
         return asyncio.wait([task for task in self.files.values() if task is not None])

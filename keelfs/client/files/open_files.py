@@ -42,14 +42,14 @@ class OpenFile:
 
     ino: int
     path: DataPath
-    attr: Attr  # the last ones passed to `refresh`
+    attr: Attr  # the last attributes passed to `refresh`
     version: int  # of the newest attributes, also those of commits
     used: FileData | None = None  # `data`, once it exists
     first_map: ChunkMap | None = None  # at `attr`, from the open cache; for `data` to start with
-    # who uses it
+    # reference counts
     opens: int = 0  # handles, and calls that are about to create one
-    readers: int = 0  # those of `opens` that are handles through which no program can write
-    storing: int = 0  # tasks that store the data of writers who have left
+    readers: int = 0  # the part of `opens` that counts handles through which no program can write
+    storing: int = 0  # tasks that store the data of closed writers
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     # the inode at the server
     stale: bool = False  # another client changed the file: fetch its attributes before using it
@@ -57,9 +57,9 @@ class OpenFile:
     unlinked: bool = False  # no name is left: dirty data need not be stored at the last close
     fixed: int = 0  # its immutable and append-only flags
     # the kernel's copy (ended_watches.py)
-    comparisons: int = 0  # under way after the end of a watch: new attributes may show a change that nobody has announced
-    attr_dropped: bool = False  # since the last `refresh` or commit, so the kernel cannot have got them again
-    pages_dropped: bool = False  # the same for the pages, except those that were written here
+    comparisons: int = 0  # running checks after the end of a watch; new attributes may reveal an unannounced change
+    attr_dropped: bool = False  # the kernel's attributes were invalidated since the last `refresh` or commit
+    pages_dropped: bool = False  # so were its pages, except those that were written here
     # reading
     has_pages: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
     is_read: bool = False  # a program has had it open for reading
@@ -68,8 +68,8 @@ class OpenFile:
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often writes could not be stored
     doubted_writers: dict[int, int] | None = None  # handles of an ended session, and the versions that they saw (reopening.py)
-    refusal: Refusal | None = None  # of a flush through a handle, unless something was written afterwards
-    _turn: asyncio.Lock | None = field(default=None, init=False)
+    refusal: Refusal | None = None  # the error of the last flush through a handle, until the next write
+    _lock: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
 
     @property
@@ -87,24 +87,24 @@ class OpenFile:
 
     @property
     def shown_size(self) -> int:
-        """The largest size that the kernel may have got through this file."""
+        """The largest size that the kernel may have received through this file."""
         return max(size_of(self.attr), 0 if self.used is None else self.used.size)
 
     @property
-    def is_bulky(self) -> bool:
-        """Whether `close` waits for the metadata service even under a lease."""
+    def has_uploads(self) -> bool:
+        """Whether the file has uploaded its own objects. If so, `close` waits for the metadata service even under a lease."""
         return self.used is not None and self.used.has_uploads
 
     @property
     def exclusive(self) -> asyncio.Lock:
         """The lock that keeps others from writing, flushing and truncating."""
-        if self._turn is None:
-            self._turn = asyncio.Lock()
-        return self._turn
+        if self._lock is None:
+            self._lock = asyncio.Lock()
+        return self._lock
 
     @property
     def busy(self) -> bool:
-        return self._turn is not None and self._turn.locked()
+        return self._lock is not None and self._lock.locked()
 
     def refresh(self, attr: Attr) -> None:
         """Apply attributes unless they are older than the known ones."""
@@ -125,14 +125,14 @@ class OpenFile:
         size, mtime_ns = data.size, data.mtime_ns
         merged = self._merged
         if merged is None or merged[0] is not attr or merged[1] != size or merged[2] != mtime_ns:
-            known = size_of(attr)
-            written = data.dirty_bytes if size > known else 0
-            seen = with_local_writes(attr, max(size, known), mtime_ns, data.written_ns, self.killing, written)
-            merged = self._merged = (attr, size, mtime_ns, seen)
+            committed_size = size_of(attr)
+            written = data.dirty_bytes if size > committed_size else 0
+            local_attr = with_local_writes(attr, max(size, committed_size), mtime_ns, data.written_ns, self.killing, written)
+            merged = self._merged = (attr, size, mtime_ns, local_attr)
         return merged[3]
 
     async def flush(self, handle: Handle | None = None) -> None:
-        """Store all data written so far. `handle`: the one through which a program asks, and learns of losses."""
+        """Store all data written so far. If a program's `handle` is given, report earlier losses to it once, with EIO."""
         if self.busy:
             async with self.exclusive:
                 pass
@@ -182,9 +182,13 @@ def _modes_of(flags: int) -> tuple[bool, bool, bool, bool]:
 
 
 class Handle:
-    """An open file. `losses`: how many of the file's losses this handle has reported. `fenced`: a lock or data of this
-    handle may be lost, so writes are refused. `has_gone_back`: the reason is that the cluster's state has gone back.
-    `is_reader`: it counts in the file's `readers`."""
+    """One handle of an open file.
+
+    - `losses`: how many of the file's losses this handle has reported.
+    - `fenced`: writes are refused, because a lock or data of this handle may be lost.
+    - `has_gone_back`: the handle is fenced because the cluster has returned to an older state.
+    - `is_reader`: the handle counts in the file's `readers`.
+    """
 
     __slots__ = ("append", "fenced", "file", "has_gone_back", "is_reader", "losses", "only_appends", "sync", "writable")
 
@@ -207,14 +211,16 @@ class KernelListing:
     """The kernel's copy of a listing. It is outdated once the directory is invalidated after `tick` (AttrCache)."""
 
     tick: int
-    handles: int = 0  # open ones, through which the kernel may add entries
+    handles: int = 0  # open handles, through which the kernel may add entries
     version: int = 0  # of the directory, when the kernel began to read it
     until_s: float = 0.0  # when the names that came with it expire
 
 
 @dataclass(frozen=True, slots=True)
 class UncachedPage:
-    """The entries that followed the cookie `after` at some time since their reader began. They have no attributes."""
+    """A page of entries after the cookie `after`, without attributes. It was fetched for one reader, after that
+    reader began.
+    """
 
     after: int
     items: list[DirItem]
@@ -245,17 +251,19 @@ class Handles:
         self._first = 0
 
     def begin_at(self, number: int, *, above: int) -> None:
-        """Count on from `number`, and above a handle. Lower handles are those of other processes."""
+        """Start numbering handles at `number`, but beyond the handle `above`. All lower handles belong to earlier processes."""
         self._numbers = itertools.count(max(number, (above >> _FLAG_BITS) + 1))
         self._first = next(self._numbers) << _FLAG_BITS
 
     def count_with(self, other: Handles) -> None:
-        """Share the numbers of another volume, because drivers tell handles apart by number."""
+        """Share the handle counter of another volume, because drivers identify handles by number alone."""
         self._numbers = other._numbers
         self._first = next(self._numbers) << _FLAG_BITS
 
     def is_lost(self, fh: int) -> bool:
-        """Whether another process may have lost writes or locks that went through a handle which is not in `files`."""
+        """Return whether a handle that is not in `files` is a writer of an earlier process, whose writes or locks
+        may be lost.
+        """
         return fh < self._first and fh & _ACCMODE != os.O_RDONLY
 
     def require_unfenced(self, fh: int) -> None:

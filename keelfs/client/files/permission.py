@@ -1,14 +1,17 @@
 """Permission checks that the kernel does not make.
 
-There are three. When a create finds an existing file, the kernel has checked only the directory. So permission bits are checked
-here; for a file that may have an ACL the server is asked, with the caller's groups. And inode flags are unknown to the kernel
-of a FUSE mount. Before a change of permissions, it checks the owner and group that it has cached, however old they are. So
-`check_owner` checks again. Everything else is checked by default_permissions.
+There are three such checks. The mount option default_permissions covers everything else.
+
+- When a create finds an existing file, the kernel has checked only the directory. So the permission bits are checked here. If
+  the file may have an ACL, the server is asked, with the caller's groups.
+- The kernel does not know the inode flags of a FUSE mount.
+- Before a change of permissions, the kernel checks its cached owner and group, however old they are. So `check_owner` checks
+  again.
 
 Privileges are capabilities in the user namespace of this process, which is that of the mount. The uid of a request does not
 show them: root may have dropped capabilities, and other users may have some. A process in a user namespace of its own has all
 capabilities there, and they count only in `check_owner`. What /proc shows of a caller is reliable while it waits for our
-answer: its process number cannot be reused, and its credentials cannot change.
+answer: its PID cannot be reused, and its credentials cannot change.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ CAP_LINUX_IMMUTABLE: Final = 9
 CAP_SYS_ADMIN: Final = 21
 CAP_MKNOD: Final = 27
 CAP_SETFCAP: Final = 31
-_WANTED = {os.O_RDONLY: 4, os.O_WRONLY: 2, os.O_RDWR: 6}
+_PERMISSION_BITS = {os.O_RDONLY: 4, os.O_WRONLY: 2, os.O_RDWR: 6}
 
 
 def _status_of(pid: int) -> dict[str, str]:
@@ -50,14 +53,16 @@ def _status_of(pid: int) -> dict[str, str]:
 
 
 def is_numbered(pid: int) -> bool:
-    """Whether a request's process number is valid in our /proc. It is 0 for a caller outside the mount's process namespace."""
+    """Return whether a request's PID is valid in our /proc. The PID is 0 for a caller outside the mount's PID namespace."""
     return pid != 0 and _sees_callers()
 
 
 @cache
 def _sees_callers() -> bool:
-    """Whether /proc uses the same process numbers as requests. It does not if it was mounted in another process namespace: a
-    caller's number would then be that of another process."""
+    """Return whether /proc uses the same PIDs as requests.
+
+    If /proc was mounted in another PID namespace, a caller's PID would name a different process there.
+    """
     try:
         status = Path("/proc/self/status").read_text()
     except OSError:
@@ -72,7 +77,9 @@ def groups_of(pid: int) -> frozenset[int]:
 
 
 def ids_of(pid: int) -> tuple[int, int] | None:
-    """The uid and gid with which a process uses files. None if it is not visible, or a kernel thread: nfsd acts for others."""
+    """Return a process's file system uid and gid. Return None if it is invisible, or a kernel thread, since nfsd acts for
+    others.
+    """
     status = _status_of(pid)
     if not status or int(status.get("Kthread", "0")):
         return None
@@ -80,7 +87,7 @@ def ids_of(pid: int) -> tuple[int, int] | None:
 
 
 def _in_volume(groups: frozenset[int], caller: Caller) -> frozenset[int]:
-    """The numbers that the groups of a caller's process have in the volume."""
+    """Translate the groups of a caller's process into the volume's IDs."""
     if (ids := caller.id_map) is None:
         return groups
     return frozenset(gid - ids.first_gid for gid in groups if 0 <= gid - ids.first_gid < ids.size)
@@ -111,7 +118,7 @@ def shares_user_namespace(pid: int) -> bool:
 
 
 def _has_all_users(pid: int) -> bool:
-    """Whether a process is in the first user namespace, or in one that only the machine's root can have made."""
+    """Whether a process is in the initial user namespace, or in one that only the machine's root can have made."""
     return id_ranges(pid, "uid_map") == [IdRange(0, 0, 2**32 - 1)]
 
 
@@ -122,7 +129,7 @@ def is_capable(caller: Caller, capability: int) -> bool:
 
 def _maps(pid: int, table: str, number: int) -> bool:
     """Whether a process in another user namespace has one of our IDs in its uid_map or gid_map (user_namespaces(7))."""
-    return any(0 <= number - one.outside < one.size for one in id_ranges(pid, table) or ())
+    return any(0 <= number - id_range.outside < id_range.size for id_range in id_ranges(pid, table) or ())
 
 
 class _Process:
@@ -136,16 +143,23 @@ class _Process:
         return _status_of(self._caller.pid)
 
     def is_borrowing(self) -> bool:
-        """Whether the request has another uid than the process. overlayfs, for example, lends credentials. An ID map has the
-        same effect, and must give no capabilities."""
+        """Return whether the request has a different uid than its process, as when overlayfs lends its credentials.
+
+        ID-mapped mounts are excluded. They also change the uid, but must grant no capabilities.
+        """
         return self._caller.id_map is None and self._status.get("Uid", "").split()[3:] not in ([], [str(self._caller.uid)])
 
     def in_group(self, gid: int, *, if_invisible: bool) -> bool:
-        """Whether the caller is a member. `if_invisible` is the answer for a supplementary group of a process that /proc does
-        not show. The kernel has then made the only check, and perhaps with a group that the file no longer has."""
-        return gid == self._caller.gid or (
-            gid in _in_volume(_groups_in(self._status), self._caller) if self._status else if_invisible
-        )
+        """Return whether the caller is a member of a group.
+
+        If /proc does not show the process, its supplementary groups are unknown, and `if_invisible` is the answer for them. The
+        kernel's check is then the only one, and it may have used a group that the file no longer has.
+        """
+        if gid == self._caller.gid:
+            return True
+        if not self._status:
+            return if_invisible
+        return gid in _in_volume(_groups_in(self._status), self._caller)
 
     def is_capable_over(self, capability: int, uid: int, gid: int | None = None) -> bool:
         """Whether the caller has the capability in a user namespace that maps these IDs. Borrowed credentials have all
@@ -156,31 +170,36 @@ class _Process:
         if (ids := self._caller.id_map) is not None:
             if max(uid, gid or 0) >= ids.size:
                 return False
-            uid, gid = uid + ids.first_uid, None if gid is None else gid + ids.first_gid
+            uid += ids.first_uid
+            if gid is not None:
+                gid += ids.first_gid
         return shares_user_namespace(pid) or (_maps(pid, "uid_map", uid) and (gid is None or _maps(pid, "gid_map", gid)))
 
 
 def check_owner(attr: Attr, changes: AttrChanges | None, caller: Caller) -> pb.OwnerCheck:
-    """Check a change of the owner, the group, the mode, the times or (no `changes`) an ACL by the rules of Linux. Raises
-    FsError (EPERM), or returns what the service must compare."""
-    known, process = attr.fields, _Process(caller)
+    """Check a change of the owner, group, mode or times by the rules of Linux. `changes` is None for a change of an ACL.
+
+    Returns the owner and group on which the check relied, for the service to compare. Raises FsError (EPERM).
+    """
+    inode, process = attr.fields, _Process(caller)
     valid = FATTR_MODE if changes is None else changes.valid
-    mode = changes.mode if changes is not None and valid & FATTR_MODE else known.mode
-    uid = changes.uid if changes is not None and valid & FATTR_UID else known.uid
-    gid = changes.gid if changes is not None and valid & FATTR_GID else known.gid
-    is_owner, is_chown = caller.uid == known.uid, bool(valid & (FATTR_UID | FATTR_GID))
+    mode = changes.mode if changes is not None and valid & FATTR_MODE else inode.mode
+    uid = changes.uid if changes is not None and valid & FATTR_UID else inode.uid
+    gid = changes.gid if changes is not None and valid & FATTR_GID else inode.gid
+    is_owner = caller.uid == inode.uid
+    is_chown = bool(valid & (FATTR_UID | FATTR_GID))
     if is_chown:
-        is_allowed = is_owner and uid == known.uid and (gid == known.gid or process.in_group(gid, if_invisible=True))
-        is_allowed = is_allowed or process.is_capable_over(CAP_CHOWN, known.uid, known.gid)
+        is_allowed = is_owner and uid == inode.uid and (gid == inode.gid or process.in_group(gid, if_invisible=True))
+        is_allowed = is_allowed or process.is_capable_over(CAP_CHOWN, inode.uid, inode.gid)
     else:
-        is_allowed = is_owner or process.is_capable_over(CAP_FOWNER, known.uid)
+        is_allowed = is_owner or process.is_capable_over(CAP_FOWNER, inode.uid)
     if not is_allowed:
-        raise FsError(errno.EPERM, f"inode {attr.ino} belongs to {known.uid}:{known.gid}, so uid {caller.uid} may not do this")
+        raise FsError(errno.EPERM, f"inode {attr.ino} belongs to {inode.uid}:{inode.gid}, so uid {caller.uid} may not do this")
     if not mode & stat.S_ISGID or not (is_chown or valid & FATTR_MODE):
-        return pb.OwnerCheck(uid=known.uid, gid=known.gid if is_chown else None)
-    keeps = process.in_group(gid if valid & FATTR_MODE else known.gid, if_invisible=stat.S_ISDIR(known.mode))
-    keeps = keeps or process.is_capable_over(CAP_FSETID, known.uid, known.gid)
-    return pb.OwnerCheck(uid=known.uid, gid=known.gid, clears_setgid=not keeps)
+        return pb.OwnerCheck(uid=inode.uid, gid=inode.gid if is_chown else None)
+    keeps = process.in_group(gid if valid & FATTR_MODE else inode.gid, if_invisible=stat.S_ISDIR(inode.mode))
+    keeps = keeps or process.is_capable_over(CAP_FSETID, inode.uid, inode.gid)
+    return pb.OwnerCheck(uid=inode.uid, gid=inode.gid, clears_setgid=not keeps)
 
 
 def keeps_set_id(caller: Caller) -> bool:
@@ -202,14 +221,16 @@ def is_lent_root(caller: Caller) -> bool:
 
 
 def has_only_mounts(pid: int, *, id_mapped: bool, bytes_max: int = -1) -> bool | None:
-    """Whether a process's KeelFS mounts are all ID-mapped, or all not. False if /proc shows none, and None if its table
-    reaches `bytes_max`."""
+    """Return whether all KeelFS mounts of a process are ID-mapped or, if `id_mapped` is false, whether none is.
+
+    Returns False if /proc shows no such mount, and None if the mount table reaches `bytes_max`.
+    """
     try:
         with open(f"/proc/{pid}/mountinfo", "rb") as file:
             if len(raw := file.read(bytes_max)) == bytes_max:
                 return None
-        found = parse_mounts(table_lines(raw), FS_TYPE)
-        return {"idmapped" in one.options for one in found if one.fstype == FS_TYPE} == {id_mapped}
+        mounts = parse_mounts(table_lines(raw), FS_TYPE)
+        return {"idmapped" in mount.options for mount in mounts if mount.fstype == FS_TYPE} == {id_mapped}
     except OSError:
         return False
 
@@ -217,21 +238,22 @@ def has_only_mounts(pid: int, *, id_mapped: bool, bytes_max: int = -1) -> bool |
 def is_identified(caller: Caller) -> bool:
     """Whether /proc shows the caller, with the IDs of its request. Only then are its groups and capabilities known. With the
     option `idmap`, those IDs are a guess, which is certain only if the process has no ID-mapped mount."""
-    if ids_of(caller.pid) != (caller.uid, caller.gid):  # first: it refuses those who can make their own table long
+    # Check this first, because it rejects the callers that could make their own mount table very long.
+    if ids_of(caller.pid) != (caller.uid, caller.gid):
         return False
     return caller.id_map is None or bool(has_only_mounts(caller.pid, id_mapped=False))
 
 
 def overrides_permissions(caller: Caller) -> bool:
     """Whether the caller has all the capabilities over files that the servers assume for uid 0."""
-    held = capabilities_of(caller.pid)
-    return all(held >> one & 1 for one in (CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID))
+    capabilities = capabilities_of(caller.pid)
+    return all(capabilities >> capability & 1 for capability in (CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID))
 
 
 def may_copy_everything(caller: Caller) -> bool:
     """Whether the caller could create device nodes, immutable files, and `trusted` and `security` attributes."""
-    held = capabilities_of(caller.pid)
-    return all(held >> one & 1 for one in (CAP_MKNOD, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, CAP_SETFCAP))
+    capabilities = capabilities_of(caller.pid)
+    return all(capabilities >> capability & 1 for capability in (CAP_MKNOD, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, CAP_SETFCAP))
 
 
 def flags_allow(attr: Attr, flags: int) -> bool:
@@ -245,8 +267,8 @@ def flags_allow(attr: Attr, flags: int) -> bool:
 
 
 def wanted_by(flags: int) -> int:
-    """The permissions that an open with these flags needs: r 4, w 2."""
-    return _WANTED.get(flags & os.O_ACCMODE, 6) | (2 if flags & os.O_TRUNC else 0)
+    """Return the permission bits that an open with these flags needs: 4 to read, 2 to write."""
+    return _PERMISSION_BITS.get(flags & os.O_ACCMODE, 6) | (2 if flags & os.O_TRUNC else 0)
 
 
 def enforced_cred(caller: Caller) -> pb.Cred:
@@ -257,7 +279,7 @@ def enforced_cred(caller: Caller) -> pb.Cred:
 
 def may_open(attr: Attr, flags: int, caller: Caller) -> bool:
     """Whether the caller may open the file with these flags, by its permission bits."""
-    wanted = wanted_by(flags)
+    required = wanted_by(flags)
     fields = attr.fields
     if caller.uid == fields.uid:
         granted = fields.mode >> 6
@@ -265,7 +287,7 @@ def may_open(attr: Attr, flags: int, caller: Caller) -> bool:
         granted = fields.mode >> 3
     else:
         granted = fields.mode
-    if granted & wanted == wanted:
+    if granted & required == required:
         return True
     if caller.id_map is not None:
         return _Process(caller).is_capable_over(CAP_DAC_OVERRIDE, fields.uid, fields.gid)

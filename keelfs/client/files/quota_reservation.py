@@ -55,7 +55,7 @@ def units(size: int) -> int:
 
 @dataclass(slots=True, eq=False)
 class Pool:
-    """The quota that the mount has reserved under one set of limits. Number 0: no limits apply."""
+    """The quota that the mount has reserved under one set of limits. Pool 0 is for files without limits."""
 
     number: int
     grants: int = 0  # number of grants received
@@ -67,8 +67,10 @@ class Pool:
 
 @dataclass(slots=True, eq=False)
 class FileReservation:
-    """A file's share of a pool, for its dirty data: `held` bytes reserved for `fresh` bytes of growth. They follow `tail` bytes
-    in a unit that is charged already."""
+    """A file's share of a pool, for its dirty data.
+
+    `held` bytes are reserved for `fresh` bytes of growth. The growth begins `tail` bytes into a unit that is already charged.
+    """
 
     pool: Pool
     tail: int
@@ -93,38 +95,42 @@ class QuotaReservation:
         self._pools: dict[int, Pool] = {0: Pool(0)}
         self._places: BoundedMap[Place, tuple[Pool, float]] = BoundedMap(PLACES_MAX)
         # Directories created here -> parent: they have no limits of their own.
-        self._made: BoundedMap[int, int] = BoundedMap(PLACES_MAX)
-        self._covers: dict[int, FileReservation] = {}
-        self._commits: dict[asyncio.Future[pb.Response], pb.Request] = {}  # those that use quota and have no answer yet
-        self._renewal: dict[asyncio.Future[pb.Response], int] = {}  # while it is unfinished: its answers, with their inodes
+        self._new_directories: BoundedMap[int, int] = BoundedMap(PLACES_MAX)
+        self._shares: dict[int, FileReservation] = {}
+        self._commits: dict[asyncio.Future[pb.Response], pb.Request] = {}  # unanswered commits that use quota
+        self._renewal: dict[asyncio.Future[pb.Response], int] = {}  # the requests of a running renewal, with their inodes
         self._alarm = Alarm(self._tick, clock)
         self.limited = meta.attachment.limited
-        self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, what: None
+        self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, description: None
         self.attr_of: Callable[[int], Attr | None] = lambda ino: None
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def take(self, file: OpenFile, offset: int, length: int) -> bool:
-        """Take quota for a write, without waiting. False: there is not enough, or the growth is not known."""
+        """Take quota for a write, without waiting. Return False if too little is reserved, or if the growth is unknown."""
         growth = file.data.growth(offset, length)
         if not growth:
             return growth is not None
         if self._renewal:
             return False
-        cover = self._covers.get(file.ino)
-        if cover is None:
+        share = self._shares.get(file.ino)
+        if share is None:
             pool = self._pool_of(file)
             if pool is None:
                 return False
             if not pool.number:
                 return True
-            cover = self._cover(file, pool)
-        return self._draw(cover, growth)
+            share = self._add_share(file, pool)
+        return self._draw(share, growth)
 
     async def reserve_for(self, file: OpenFile, offset: int, length: int) -> int:
-        """Take quota for a write, waiting if necessary, and return how many bytes may be written, at least one. The caller
-        holds `file.exclusive`. Raises FsError: EDQUOT or ENOSPC at a limit, or any other error of the metadata service."""
-        until, backoff = self._now() + GIVE_UP_S, Backoff(_RETRY)
+        """Take quota for a write, waiting if necessary. Return how many bytes may be written, which is at least one.
+
+        The caller holds `file.exclusive`. Raises FsError: EDQUOT or ENOSPC at a limit, or any other error of the metadata
+        service.
+        """
+        deadline_s = self._now() + GIVE_UP_S
+        backoff = Backoff(_RETRY)
         while True:
             growth = file.data.growth(offset, length)
             if growth is None:  # only the chunk map shows which bytes are overwritten, and so need no quota
@@ -134,14 +140,14 @@ class QuotaReservation:
                 return length
             if self._renewal:
                 await self._time.sleep(backoff.next())
-                until = self._now() + GIVE_UP_S
+                deadline_s = self._now() + GIVE_UP_S
                 continue
             try:
-                pool, short = await self._ask(file, growth)
+                pool, is_short = await self._ask(file, growth)
             except FsError as error:
                 # EAGAIN: the leader is asking other mounts to return quota. write(2) must not pass that on, so it becomes
                 # EDQUOT if they take too long.
-                if error.errno == errno.EAGAIN and self._now() < until:
+                if error.errno == errno.EAGAIN and self._now() < deadline_s:
                     await self._time.sleep(backoff.next())
                     continue
                 if error.errno not in (errno.EAGAIN, errno.EDQUOT, errno.ENOSPC):
@@ -150,22 +156,22 @@ class QuotaReservation:
             else:
                 if not pool.number:
                     return length
-                if not short:
+                if not is_short:
                     continue  # another file may have used the grant meanwhile, so `take` must check again
                 refusal = FsError(errno.EDQUOT, "a quota is exhausted")
             if self._renewal:
                 continue  # the refusal may have counted a commit twice
-            count = self._part(file, offset, length)  # POSIX: write what fits, and fail only if nothing does
+            count = self._take_partial(file, offset, length)  # POSIX: write what fits, and fail only if nothing does
             if not count:
                 raise refusal
             return count
 
-    def _part(self, file: OpenFile, offset: int, length: int) -> int:
+    def _take_partial(self, file: OpenFile, offset: int, length: int) -> int:
         """Take quota for as much of a write as fits, and return its length."""
-        cover = self._covers.get(file.ino)
-        if cover is None:
+        share = self._shares.get(file.ino)
+        if share is None:
             return 0
-        fits, low, high = cover.fits(), 0, length
+        fits, low, high = share.fits(), 0, length
         while low < high:
             middle = (low + high + 1) // 2
             if (file.data.growth(offset, middle) or 0) <= fits:
@@ -176,28 +182,30 @@ class QuotaReservation:
 
     async def _ask(self, file: OpenFile, growth: int) -> tuple[Pool, bool]:
         """Request quota for a file's growth. Returns the pool, and whether the grant was less than needed."""
-        cover = self._covers.get(file.ino)
-        least = units(growth) if cover is None else cover.lacks(growth) - cover.pool.idle
-        wanted = least + (cover.pool.step if cover is not None else STEP_MIN)
-        response = await self._meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=file.ino, needed=least, wanted=wanted)))
+        share = self._shares.get(file.ino)
+        needed_bytes = units(growth) if share is None else share.lacks(growth) - share.pool.idle
+        wanted_bytes = needed_bytes + (share.pool.step if share is not None else STEP_MIN)
+        response = await self._meta.read(
+            pb.Request(reserve_quota=pb.ReserveQuota(ino=file.ino, needed=needed_bytes, wanted=wanted_bytes))
+        )
         pool = self._add_grant(response)
         if self._renewal:
             return pool, False
-        pool.step = min(2 * pool.step, STEP_MAX) if response.granted_bytes >= wanted else STEP_MIN
+        pool.step = min(2 * pool.step, STEP_MAX) if response.granted_bytes >= wanted_bytes else STEP_MIN
         attr = self.attr_of(file.ino)
         if attr is not None:
             self._places.put(self._place(attr), (pool, self._now() + PLACE_S))
-        cover = self._covers.get(file.ino)
-        if cover is not None and cover.pool.is_lost and pool.number:  # its dirty data still needs quota
-            cover.pool = pool
+        share = self._shares.get(file.ino)
+        if share is not None and share.pool.is_lost and pool.number:  # its dirty data still needs quota
+            share.pool = pool
             return pool, False
-        if cover is None or cover.pool is not pool:
+        if share is None or share.pool is not pool:
             self.clean(file.ino)
             if pool.number:
-                self._cover(file, pool)
+                self._add_share(file, pool)
             return pool, False
         self._alarm.set(IDLE_S)
-        return pool, response.granted_bytes < least
+        return pool, response.granted_bytes < needed_bytes
 
     def _add_grant(self, response: pb.Response) -> Pool:
         pool = self._pools.setdefault(response.pool, Pool(response.pool))
@@ -207,66 +215,66 @@ class QuotaReservation:
 
     def _pool_of(self, file: OpenFile) -> Pool | None:
         attr = self.attr_of(file.ino)
-        known = self._places.get(self._place(attr)) if attr is not None else None
-        return known[0] if known is not None and known[1] > self._now() else None
+        cached = self._places.get(self._place(attr)) if attr is not None else None
+        return cached[0] if cached is not None and cached[1] > self._now() else None
 
     def _place(self, attr: Attr) -> Place:
-        """A key for files under the same limits. A file with several names has its own, until their number changes."""
+        """Return a key that files under the same limits share. A hard-linked file has its own key for each link count."""
         fields = attr.fields
         directory = parent_of(attr) or -fields.ino
-        while (above := self._made.get(directory)) is not None:
-            directory = above
+        while (parent := self._new_directories.get(directory)) is not None:
+            directory = parent
         return (directory, fields.uid, fields.gid, fields.nlink)
 
-    def _cover(self, file: OpenFile, pool: Pool) -> FileReservation:
+    def _add_share(self, file: OpenFile, pool: Pool) -> FileReservation:
         attr, tail = self.attr_of(file.ino), 0
         if attr is not None and (size := size_of(attr)) and not file.dirty and data_bytes_of(attr) == units(size):
             tail = size % UNIT
-        made = self._covers[file.ino] = FileReservation(pool, tail)
-        return made
+        share = self._shares[file.ino] = FileReservation(pool, tail)
+        return share
 
-    def _draw(self, cover: FileReservation, growth: int) -> bool:
-        pool = cover.pool
-        more = max(cover.lacks(growth), 0)
-        if more > pool.idle:
+    def _draw(self, share: FileReservation, growth: int) -> bool:
+        pool = share.pool
+        needed_bytes = max(share.lacks(growth), 0)
+        if needed_bytes > pool.idle:
             return False
-        pool.idle -= more
+        pool.idle -= needed_bytes
         pool.used = True
-        cover.held += more
-        cover.fresh += growth
+        share.held += needed_bytes
+        share.fresh += growth
         return True
 
     # --- commits ------------------------------------------------------------------------------------------------------
 
-    def leaves(self, ino: int, length: int) -> tuple[int, int]:
+    def charge_commit(self, ino: int, length: int) -> tuple[int, int]:
         """Account for a commit of `length` bytes that is about to be sent. Returns its pool's number and the quota used."""
-        cover = self._covers.get(ino)
-        if cover is None:
+        share = self._shares.get(ino)
+        if share is None:
             return 0, 0
-        cover.fresh = max(cover.fresh - length, 0)
-        cover.tail = (cover.tail + length) % UNIT
-        quota_bytes = max(-cover.lacks(0), 0)
-        cover.held -= quota_bytes
-        return cover.pool.number, quota_bytes
+        share.fresh = max(share.fresh - length, 0)
+        share.tail = (share.tail + length) % UNIT
+        quota_bytes = max(-share.lacks(0), 0)
+        share.held -= quota_bytes
+        return share.pool.number, quota_bytes
 
     def sent(self, commit: pb.Request, answer: asyncio.Future[pb.Response]) -> None:
         """Remember a commit that uses quota until it is answered."""
         self._commits[answer] = commit
         answer.add_done_callback(self._commits.pop)
 
-    def came_back(self, ino: int, length: int, number: int, quota_bytes: int) -> None:
-        """Undo `leaves` for a commit that was refused, so that its data is still dirty."""
-        cover = self._covers.get(ino)
-        if cover is not None and cover.pool.number == number:
-            cover.held += quota_bytes
-            cover.fresh += length
-            cover.tail = (cover.tail - length) % UNIT
+    def refund_commit(self, ino: int, length: int, number: int, quota_bytes: int) -> None:
+        """Undo `charge_commit` for a refused commit, whose data is still dirty."""
+        share = self._shares.get(ino)
+        if share is not None and share.pool.number == number:
+            share.held += quota_bytes
+            share.fresh += length
+            share.tail = (share.tail - length) % UNIT
 
     def clean(self, ino: int) -> None:
-        """Return the quota of a file that has no dirty data any more to the pool."""
-        cover = self._covers.pop(ino, None)
-        if cover is not None:
-            cover.pool.idle += cover.held
+        """Give a file's quota back to its pool, once the file has no dirty data."""
+        share = self._shares.pop(ino, None)
+        if share is not None:
+            share.pool.idle += share.held
             self._alarm.set(IDLE_S)
 
     # --- directories --------------------------------------------------------------------------------------------------
@@ -274,12 +282,12 @@ class QuotaReservation:
     def made(self, directory: int, parent: int) -> None:
         """Record that a new directory is under the limits of its parent."""
         if self.limited:
-            self._made.put(directory, parent)
+            self._new_directories.put(directory, parent)
 
     def moved(self) -> None:
         """Forget which limits apply where, after a directory was moved to another parent."""
         self._places.clear()
-        self._made.clear()
+        self._new_directories.clear()
 
     # --- notifications ------------------------------------------------------------------------------------------------
 
@@ -288,19 +296,19 @@ class QuotaReservation:
         self.moved()
 
     def wanted(self, number: int) -> None:
-        """Return the quota that no file uses, because other mounts need it. Answer even if that is nothing."""
+        """Give a pool's unused quota back to the leader, because other mounts need it. Reply even if there is none."""
         self._return(number, self._pools.get(number))
 
     def reset(self, reason: str) -> None:
-        """Drop all pools after the stream was lost or replaced. `reason`: see session/events.py."""
+        """Drop all pools after the stream was lost or replaced. See session/events.py for `reason`."""
         self.moved()
         for answer in self._renewal:
-            answer.cancel()  # or the next stream would send the request again, beside its own
+            answer.cancel()  # otherwise the next stream would resend it, in addition to its own renewal
         self._renewal, self._pools = {}, {0: Pool(0)}
         if reason == EXPIRED:
-            self._covers.clear()
-        for cover in self._covers.values():
-            cover.pool = Pool(0, is_lost=True)
+            self._shares.clear()
+        for share in self._shares.values():
+            share.pool = Pool(0, is_lost=True)
         if reason == RECONNECTED:  # until then, the attachment is older than the notifications
             self.limited = self._meta.attachment.limited
             self._begin_renewal()
@@ -309,8 +317,10 @@ class QuotaReservation:
 
     def _begin_renewal(self) -> None:
         """Request the quota of all accepted data again."""
-        needs = [(ino, cover.held, 0) for ino, cover in self._covers.items() if cover.held]
-        needs += [(one.commit_slices.ino, one.commit_slices.reserved_bytes, one.seq) for one in self._commits.values()]
+        needs = [(ino, share.held, 0) for ino, share in self._shares.items() if share.held]
+        needs += [
+            (commit.commit_slices.ino, commit.commit_slices.reserved_bytes, commit.seq) for commit in self._commits.values()
+        ]
         for ino, size, seq in needs:
             request = pb.Request(reserve_quota=pb.ReserveQuota(ino=ino, needed=size, renews=True, commit=seq))
             self._renewal[self._meta.read(request)] = ino
@@ -318,16 +328,19 @@ class QuotaReservation:
             self.run_in_background(self._finish_renewal(self._renewal), "reserving quota for written data again")
 
     async def _finish_renewal(self, renewal: dict[asyncio.Future[pb.Response], int]) -> None:
-        """Assign the renewed quota to the files. The rest stands for commits that name no pool of this stream, so it is
-        returned when they are answered. If a request has failed, the file's next write asks again."""
+        """Assign the renewed quota to the files. If a request has failed, the file's next write asks again.
+
+        The remaining quota covers unanswered commits. These name no pool of the new stream, so their quota is given back once
+        they are answered.
+        """
         answers = zip(renewal.values(), await asyncio.gather(*renewal, return_exceptions=True), strict=True)
         if renewal is not self._renewal:
             return
         pools = {ino: self._add_grant(answer) for ino, answer in answers if isinstance(answer, pb.Response)}
-        for ino, cover in self._covers.items():
-            cover.pool = pools.get(ino, cover.pool)
-            cover.held = min(cover.held, cover.pool.idle)
-            cover.pool.idle -= cover.held
+        for ino, share in self._shares.items():
+            share.pool = pools.get(ino, share.pool)
+            share.held = min(share.held, share.pool.idle)
+            share.pool.idle -= share.held
         if self._commits:
             await asyncio.wait(self._commits)
         if renewal is self._renewal:
@@ -338,14 +351,14 @@ class QuotaReservation:
     # --- returning ----------------------------------------------------------------------------------------------------
 
     def _return(self, number: int, pool: Pool | None) -> None:
-        if self._renewal:  # its end returns what is unused in every pool
+        if self._renewal:  # the renewal gives back all unused quota when it finishes
             return
         size = grants = 0
         if pool is not None:
             size, grants = pool.idle, pool.grants
             pool.idle, pool.step = 0, STEP_MIN
-        returning = pb.Request(return_quota=pb.ReturnQuota(pool=number, bytes=size, grants=grants))
-        self.run_in_background(self._meta.read(returning), "returning reserved quota")
+        request = pb.Request(return_quota=pb.ReturnQuota(pool=number, bytes=size, grants=grants))
+        self.run_in_background(self._meta.read(request), "returning reserved quota")
 
     def close(self) -> None:
         """Stop returning idle reservations. The session's end returns them all."""

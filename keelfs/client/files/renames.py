@@ -1,4 +1,7 @@
-"""The renames that pass through a mount. Each takes along the other mounts below it, which users' commands must not enter."""
+"""Tracks the renames that pass through a mount.
+
+Renaming a directory also moves the other mounts below it, which the commands of users must not enter.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from keelfs.client.session.events import Event
 #: Directory entries, each as its directory's inode and its name.
 EntryNames = set[tuple[int, bytes]]
 
-#: Entries share slots, so that no flood of renames makes the mount forget one.
+#: Entries are hashed into a fixed table. A flood of renames can cause false positives, but cannot evict a record.
 _SLOTS: Final = 1 << 18
 
 
@@ -21,7 +24,7 @@ class RenameTracker:
     """Knows which entries are being renamed, and when they last were."""
 
     def __init__(self) -> None:
-        #: Asked before a rename: what it must wait for.
+        #: Fired before a rename. A subscriber may return an awaitable, for which the rename waits.
         self.begins: Final[Event[[EntryNames], Awaitable[object] | None]] = Event()
         self._running: list[EntryNames] = []
         self._ended_s = array("I")  # empty until it is needed
@@ -39,11 +42,11 @@ class RenameTracker:
     def note_directory(self, entries: EntryNames) -> None:
         """Record that a rename has moved a directory."""
         self._ended_s = self._ended_s or array("I", [0]) * _SLOTS
-        for one in entries:
-            self._ended_s[hash(one) % _SLOTS] = int(time.monotonic()) + 1
+        for entry in entries:
+            self._ended_s[hash(entry) % _SLOTS] = int(time.monotonic()) + 1
 
     def may_have_moved(self, entries: EntryNames, since_s: float) -> bool:
         """Whether one of the entries is being renamed, or may have been since a time of the monotonic clock."""
-        if any(one & entries for one in self._running):
+        if any(running & entries for running in self._running):
             return True
-        return bool(self._ended_s) and any(self._ended_s[hash(one) % _SLOTS] > max(since_s, 0) for one in entries)
+        return bool(self._ended_s) and any(self._ended_s[hash(entry) % _SLOTS] > max(since_s, 0) for entry in entries)

@@ -4,10 +4,10 @@ Their written data is committed if that is still safe. Otherwise it is set aside
 version from then on.
 
 A write after lost data would leave zeros in its place. So when a session ends for good, these writers are fenced:
-- all, if the next session begins in a state that may have gone back;
-- those of a file that the next session finds gone, or older than it was;
-- those of a file whose data is set aside, unless they append.
-The others have lost nothing, for example when a token was renewed late, and go on.
+- all writers, if the next session begins in a state that may have gone back;
+- the writers of a file that is missing in the next session, or older than it was;
+- the writers of a file whose data is set aside, unless they append.
+Other writers have lost nothing, for example when a token was renewed late, and can continue.
 
 Each file takes one of three paths: `_commit_and_open`, `_set_aside_and_open` or `_discard_and_open`. All deal with the written
 data first: the open fails if the file is gone, and the data must be safe by then.
@@ -39,7 +39,7 @@ class Reopening:
         self.aside_files: SetAsideFiles | None = None  # without one, written data that cannot be committed is discarded
         #: Called with each writer's handle that stays valid in a new session.
         self.on_kept: Callable[[int], None] = lambda fh: None
-        self.has_lost_session = False  # at any time
+        self.has_lost_session = False  # never reset
         self._cache = cache
         self._table = table
         self._meta = cache.meta
@@ -62,8 +62,10 @@ class Reopening:
         return [pb.SeenFile(ino=ino, version=version) for version, ino in heapq.nlargest(EVIDENCE_MAX, versions)]
 
     def session_ended(self, *, wakes: bool) -> None:
-        """Reopen the files that are open here, which the server no longer holds for us. Unstored writes are committed if nobody
-        else has written the file. They are set aside if their session or their lock is gone."""
+        """Reopen all open files, which the server no longer holds for us. `wakes` is true if the session is only dormant.
+
+        Dirty data is committed if no other mount has written the file. It is set aside if its session or its lock is gone.
+        """
         unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
         if not wakes:
             self.has_lost_session = True
@@ -71,21 +73,24 @@ class Reopening:
         conditions = {}
         for file in self._files.values():
             file.holds, file.stale = 0, True
+            # Keep the file in the table even if the program closes it meanwhile. `_reopening` drops this reference.
             file.opens += 1
             is_written = file.dirty and file.data.written_ns
             if is_written:
+                # Make the commit conditional, or it could overwrite what other mounts have written meanwhile. With 0 it is
+                # always refused, because the lock that protected the data is lost.
                 conditions[file.ino] = 0 if file in unlocked else file.data.version
             if is_written and (not wakes or file in unlocked or self.aside_files is None):
                 self.stop_commits(file)
-                why = "its lock was lost with the session" if wakes else "the session has ended"
-                self._start(file, self._set_aside_and_open(file, why))
+                reason = "its lock was lost with the session" if wakes else "the session has ended"
+                self._start(file, self._set_aside_and_open(file, reason))
             else:
-                self._start(file, self._commit_and_open(file, known=None if wakes else file.attr))
+                self._start(file, self._commit_and_open(file, old_attr=None if wakes else file.attr))
         if wakes and self.aside_files is not None:
             self.aside_files.meta.make_conditional(conditions)
 
     def _doubt_writers(self) -> None:
-        """Fence the writers that lose unstored data, and have `_open` decide on the others."""
+        """Fence the writers that lose dirty data. For the others, record the version that `_open` will compare."""
         for fh, handle in self._handles.files.items():
             file = handle.file
             if not handle.is_reader and file.dirty and file.data.written_ns and not handle.append:
@@ -93,20 +98,24 @@ class Reopening:
             elif handle.writable:
                 file.doubted_writers = {fh: file.version, **(file.doubted_writers or {})}
 
-    def _judge_writers(self, file: OpenFile, version: int) -> None:
+    def _check_writers(self, file: OpenFile, version: int) -> None:
         """Fence the writers of an earlier session that have seen a later version than the file has now."""
         doubted, file.doubted_writers = file.doubted_writers or {}, None
-        for fh, seen in doubted.items():
+        for fh, seen_version in doubted.items():
             if (handle := self._handles.files.get(fh)) is None or handle.fenced:
                 continue
-            if version < seen:
+            if version < seen_version:
                 self._table.lose(fh)
-                handle.has_gone_back = version >> VERSION_SHIFT < seen >> VERSION_SHIFT  # the low bits count local changes
+                handle.has_gone_back = (
+                    version >> VERSION_SHIFT < seen_version >> VERSION_SHIFT
+                )  # the low bits count local changes
             else:
                 self.on_kept(fh)
 
     def rescue(self, file: OpenFile) -> None:
-        """Commit data that was written before the session expired, or set it aside. Another process has woken the session."""
+        """After a takeover, commit or set aside data that was written before the session expired. The session is
+        already awake.
+        """
         file.opens += 1
         self._start(file, self._commit_and_open(file))
 
@@ -128,35 +137,42 @@ class Reopening:
         self._start(file, self._discard_and_open(file))
 
     def stop_commits(self, file: OpenFile, *, fences: bool = False) -> None:
-        """Never commit the file's written data: a running flush would overwrite newer writes of other mounts. `fences`: its
-        open handles take no more writes either."""
+        """Prevent all commits of the file's dirty data, because a running flush would overwrite newer writes of other mounts.
+
+        With `fences`, the file's open handles also refuse further writes.
+        """
         file.losses += 1
         file.killing = False
         file.data.stop_commits()
-        for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file] if fences else ():
-            self._table.fence(fh)
+        if fences:
+            for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file]:
+                self._table.fence(fh)
 
-    def _start(self, file: OpenFile, path: Awaitable[None]) -> None:
-        self._cache.run_in_background(path, f"opening inode {file.ino} again")
+    def _start(self, file: OpenFile, work: Awaitable[None]) -> None:
+        self._cache.run_in_background(work, f"opening inode {file.ino} again")
 
     @contextlib.asynccontextmanager
     async def _reopening(self, file: OpenFile) -> AsyncIterator[None]:
-        """Keep writes from coming between the old data and the new attributes. Then give up one of the file's `opens`."""
+        """Block writes until the old data is handled and the new attributes are in place. Then decrement the file's `opens`."""
         try:
             async with file.exclusive:
                 yield
         finally:
             self._table.closed(file)
 
-    async def _commit_and_open(self, file: OpenFile, known: Attr | None = None) -> None:
-        """Commit what was written before the session ended. If the server refuses it, set it aside. `known`: the old
-        attributes, if the state may have gone back. It then uses versions again, for other contents."""
+    async def _commit_and_open(self, file: OpenFile, old_attr: Attr | None = None) -> None:
+        """Commit what was written before the session ended, and reopen the file. If the server refuses the data, set it aside.
+
+        `old_attr` is given if the state may have gone back. Such a state reuses versions for other contents, so all attributes
+        must be compared.
+        """
         async with self._reopening(file):
             if self.aside_files is not None:
                 try:
                     if file.dirty:
                         await file.store()
-                except FsError as error:  # the condition stays: a refused commit may still wait for the next stream
+                # Keep the commits conditional, because one may still be queued for the next stream.
+                except FsError as error:
                     self.stop_commits(file, fences=True)
                     await self._set_aside(file, error.detail or str(error))
                 else:
@@ -164,14 +180,14 @@ class Reopening:
             attr = await self._open(file)
             # The version goes backwards if the server never got changes that were applied here. `refresh` ignores older
             # attributes, so they must be forced on the file.
-            is_other = version_of(attr) < file.version or (known is not None and attr.raw != known.raw)
-            if is_other and not file.dirty:
+            has_diverged = version_of(attr) < file.version or (old_attr is not None and attr.raw != old_attr.raw)
+            if has_diverged and not file.dirty:
                 await self._show(file, attr)
 
-    async def _set_aside_and_open(self, file: OpenFile, why: str) -> None:
+    async def _set_aside_and_open(self, file: OpenFile, reason: str) -> None:
         """Keep a copy of data that must not be committed, and show the volume's version."""
         async with self._reopening(file):
-            await self._set_aside(file, why)
+            await self._set_aside(file, reason)
             await self._show(file, await self._open(file))
 
     async def _discard_and_open(self, file: OpenFile) -> None:
@@ -180,19 +196,21 @@ class Reopening:
             await self._discard(file)
             await self._show(file, await self._open(file))
 
-    async def _set_aside(self, file: OpenFile, why: str) -> None:
-        """Copy the written data and discard it, unless the journal has a part of the file and makes the copy."""
+    async def _set_aside(self, file: OpenFile, reason: str) -> None:
+        """Save a copy of the dirty data, and discard it. If the journal has a part of the file, the journal does
+        this instead.
+        """
         if self.aside_files is None:
             return
         if (drained := self._meta.drained()) is not None:
             await drained
         if file not in self._suspended:
             if file.dirty and not file.unlinked:
-                await self.aside_files.keep_unsaved(file, why)
+                await self.aside_files.keep_unsaved(file, reason)
             await self._discard(file)
 
     async def _discard(self, file: OpenFile) -> None:
-        """Drop the written data and distrust the attributes, even if the open then fails."""
+        """Drop the dirty data and mark the attributes as stale. This holds even if the following open fails."""
         await self._start_over(file, file.attr)
         file.version, file.stale = 0, True
         self._suspended.discard(file)
@@ -204,11 +222,11 @@ class Reopening:
                 pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred(skip_checks=True)), at_once=True)
             )
         except FsError as error:
-            if error.errno in (errno.ENOENT, errno.ESTALE):  # an old state may give its number to another file
-                self._judge_writers(file, -1)
+            if error.errno in (errno.ENOENT, errno.ESTALE):  # an older state may reuse the inode number for another file
+                self._check_writers(file, -1)
             raise
         file.holds += 1
-        self._judge_writers(file, Attr(response.attr).version)
+        self._check_writers(file, Attr(response.attr).version)
         return self._cache.learn(response.attr, tick)
 
     async def _show(self, file: OpenFile, attr: Attr) -> None:
@@ -217,7 +235,7 @@ class Reopening:
             await self._start_over(file, attr)
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
-        """Discard the file's written data, also in the kernel, and go on from these attributes."""
+        """Discard the file's written data, also in the kernel, and continue from these attributes."""
         self._cache.misplaced(file.ino)
         if (closing := file.data.close()) is not None:
             await closing

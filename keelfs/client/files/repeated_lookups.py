@@ -17,10 +17,10 @@ from keelfs.base.bounded import BoundedMap
 from keelfs.client.session.meta_api import MetaApi
 from keelfs.protos import meta_pb2 as pb
 
-#: How long a process is expected to repeat its lookup, and how long the result is held. It takes milliseconds on an idle
-#: machine.
+#: How long a process is expected to repeat its lookup, and how long the inode is held. On an idle machine, the repetition takes
+#: milliseconds.
 HOLD_S: Final = 5.0
-#: On a busy cluster it can take longer, so a process is also expected to make enough lookups for a long path.
+#: On a busy cluster it can take longer. So the expectation also lasts for this many lookups, which is enough for a long path.
 LOOKUPS_MIN: Final = 16
 _PIDS_MAX: Final = 1000
 
@@ -55,22 +55,24 @@ class RepeatedLookups:
 
     def found(self, ino: int) -> None:
         """Keep the hold on an inode that a lookup has given the session, and release it after HOLD_S."""
-        before = self._held.get(ino)
-        if before is not None:
-            before.cancel()
+        old_timer = self._held.get(ino)
+        if old_timer is not None:
+            old_timer.cancel()
             self._meta.release(ino)
-        self._held[ino] = asyncio.get_running_loop().call_later(HOLD_S, self._let_go, ino)
+        self._held[ino] = asyncio.get_running_loop().call_later(HOLD_S, self._release, ino)
 
     async def keep_during(self, ino: int, request: Awaitable[pb.Response]) -> pb.Response:
-        """Await a request about an inode. If that is held, HOLD_S begins again with the answer: the kernel checks permissions
-        between its lookup and its open, which can take longer on a busy cluster."""
-        if ino not in (held := self._held):
+        """Await a request about an inode. If the inode is held, restart its HOLD_S when the answer arrives.
+
+        The kernel checks permissions between its lookup and its open, which can take longer than HOLD_S on a busy cluster.
+        """
+        if ino not in (session_holds := self._held):
             return await request
         self._meta.hold(ino)
         try:
             return await request
         finally:
-            if held is self._held:  # otherwise the hold has ended with its session
+            if session_holds is self._held:  # otherwise the hold has ended with its session
                 self.found(ino)
 
     def has_found(self, ino: int, pid: int) -> bool:
@@ -83,6 +85,6 @@ class RepeatedLookups:
             timer.cancel()
         self._held = {}
 
-    def _let_go(self, ino: int) -> None:
+    def _release(self, ino: int) -> None:
         del self._held[ino]
         self._meta.release(ino)

@@ -1,13 +1,14 @@
-"""Sets files aside whose changes the volume has refused, and names them (docs/concepts/leases.md, "Files that are set aside").
+"""Saves copies of files whose changes the volume has refused, and reports where the copies are.
 
-A copy goes to the first place that takes it: beside the file, a private directory at the mount's root, a private directory
-on this machine. The plain data of an encrypted volume never goes to a disk.
+See docs/concepts/leases.md, "Files that are set aside". A copy goes to the first place that accepts it: beside the file, a
+private directory at the mount's root, or a private directory on this machine. The plaintext of an encrypted volume is never
+written to a disk.
 
-Nobody may read a copy who could not read the file. But its ACL, its mode and the directories above it may have changed, or be
-gone. So a copy is closed to everybody except its owner, and a private directory admits one user: the mount's own, or the
-creator of a new file.
+A copy must not be readable by a user who could not read the file. But the file's ACL, its mode and the directories above it may
+have changed, or no longer exist. So only its owner may access a copy, and a private directory admits one user: the mount's own,
+or the creator of a new file.
 
-Requests go straight to the session. They must not wait for the journal, which waits for the copy.
+Requests go straight to the session. Sending them through the journal would deadlock, because the journal waits for the copy.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 #: A directory, and a name in it.
 Name = tuple[int, bytes]
 
-#: The copy of a larger file has only the refused writes.
+#: The copy of a file larger than this contains only the refused writes.
 BASE_BYTES_MAX: Final = 4 << 30
 NAMED_MAX: Final = 1000
 _NAMES_MAX: Final = 1 << 20
@@ -60,7 +61,7 @@ class SetAside(NamedTuple):
 
 
 class FileReopener(Protocol):
-    """Reopening (reopening.py), as a replay of refused changes uses it."""
+    """The part of Reopening (reopening.py) that a replay of refused changes needs."""
 
     def written(self) -> list[OpenFile]: ...
     def suspend(self, ino: int) -> OpenFile | None: ...
@@ -68,20 +69,23 @@ class FileReopener(Protocol):
 
 
 class SetAsideList:
-    """What a client has set aside in all its volumes. `top`: its mountpoint or URL. `listing`: a file that gets a line for
-    each file, for `keelfs umount`."""
+    """The files that a client has set aside, in all its volumes.
+
+    `top` is the client's mountpoint or URL. Each file is also recorded as one line in the file `listing`, which `keelfs umount`
+    reads.
+    """
 
     def __init__(self, top: str, listing: Path | None = None) -> None:
         self.top = top
-        self.count = 0  # with those that are lost
+        self.count = 0  # includes files that could not be saved anywhere
         self.named: deque[SetAside] = deque(maxlen=NAMED_MAX)
         self._listing = listing
 
-    def add(self, path: str, place: str, why: str) -> None:
+    def add(self, path: str, place: str, reason: str) -> None:
         self.count += 1
-        one = SetAside(_printable(path), _printable(place))
-        self.named.append(one)
-        line = f"set aside {one.path} as {one.place}: {_printable(why)}"
+        entry = SetAside(_printable(path), _printable(place))
+        self.named.append(entry)
+        line = f"set aside {entry.path} as {entry.place}: {_printable(reason)}"
         _log.error(line)
         if self._listing is not None and self.count <= NAMED_MAX:
             with contextlib.suppress(OSError), self._listing.open("a") as listing:
@@ -89,7 +93,7 @@ class SetAsideList:
 
 
 class SetAsideFiles:
-    """Sets the refused files of one volume aside. `top`: the mountpoint or URL of its root."""
+    """Sets the refused files of one volume aside. `top` is the mountpoint or URL of the volume's root."""
 
     def __init__(
         self, meta: MetaClient, data: StoreDataPath, files: FileReopener, dirs: DirCache, listed: SetAsideList, top: str
@@ -102,18 +106,20 @@ class SetAsideFiles:
         self._top = top.rstrip("/")
         self._block_bytes = meta.settings.block_bytes
         self._private: dict[int, Name] = {}  # the directories that `private_directory` has made
-        self._of_user: dict[int, int] = {}
+        self._private_by_uid: dict[int, int] = {}
         self._local: dict[Path, Path] = {}
 
     # --- names ---
 
     def names(self) -> dict[int, Name]:
-        """The last known name of each inode. This reads the whole directory cache."""
+        """Return the last known name of each inode. This scans the whole directory cache."""
         return {ino: (parent, name) for ino, parent, name, _ in self._dirs.places()} | self._private
 
     async def learn(self, names: dict[int, Name], ino: int, parent: int = 0) -> None:
-        """Ask the service for the missing names of an inode and the directories above it. After a takeover, none is known.
-        `parent`: of a file."""
+        """Fetch the missing names of an inode and its ancestors from the service, and add them to `names`.
+
+        After a takeover, all names are missing. Pass `parent` if the inode is a file, which has no ".." to look up.
+        """
         seen = {0, self.meta.root}
         with contextlib.suppress(FsError):  # a directory is gone
             while ino not in seen:
@@ -128,15 +134,17 @@ class SetAsideFiles:
         after = 0
         while len(names) < _NAMES_MAX:
             page = await self.ask(readdir=pb.ReadDir(ino=parent, after=after))
-            for one in page.entries:
-                if one.name not in (b".", b"..") and (one.ino not in names or names[one.ino][1] == unknown_name(one.ino)):
-                    names[one.ino] = (parent, one.name)
+            for entry in page.entries:
+                if entry.name not in (b".", b"..") and (
+                    entry.ino not in names or names[entry.ino][1] == unknown_name(entry.ino)
+                ):
+                    names[entry.ino] = (parent, entry.name)
             if page.eof or not page.entries:
                 return
             after = page.entries[-1].cookie
 
     def path(self, name: Name, names: Mapping[int, Name]) -> str:
-        """The path of a name from the mount's root. It begins with `[inode N]` if a directory's name is not known."""
+        """Return the path of a name from the mount's root. It begins with `[inode N]` if a directory's name is unknown."""
         parent, parts, seen = name[0], [name[1]], {0, self.meta.root}
         while parent not in seen:
             seen.add(parent)
@@ -148,39 +156,41 @@ class SetAsideFiles:
         return f"{self._top}/{self.path(name, names)}"
 
     async def private_directory(self, user: pb.Cred) -> int:
-        """A directory at the mount's root that only this user may enter, because a file's own directory may have been what
-        protected it. Raises FsError."""
+        """Return a directory at the mount's root that only this user may enter, creating it if necessary.
+
+        It must be private because a file may have been protected only by its original directory. Raises FsError.
+        """
         uid = user.uid
-        if uid in self._of_user:
+        if uid in self._private_by_uid:
             with contextlib.suppress(FsError):
-                request = pb.Lookup(parent=self.meta.root, name=self._private[self._of_user[uid]][1])
-                if Attr((await self.ask(lookup=request)).attr).ino == self._of_user[uid]:
-                    return self._of_user[uid]
+                request = pb.Lookup(parent=self.meta.root, name=self._private[self._private_by_uid[uid]][1])
+                if Attr((await self.ask(lookup=request)).attr).ino == self._private_by_uid[uid]:
+                    return self._private_by_uid[uid]
         name = b"set-aside-%d-%b" % (uid, secrets.token_hex(4).encode())
-        made = await self._change(mkdir=pb.MkDir(parent=self.meta.root, name=name, mode=0o700, cred=user))
-        ino = self._of_user[uid] = Attr(made.attr).ino
-        if made.HasField("lease"):
+        response = await self._change(mkdir=pb.MkDir(parent=self.meta.root, name=name, mode=0o700, cred=user))
+        ino = self._private_by_uid[uid] = Attr(response.attr).ino
+        if response.HasField("lease"):
             self.meta.sender.send_frame(pb.ClientFrame(returned=[ino]))
         self._private[ino] = (self.meta.root, name)
-        self._show(self._private[ino])
+        self._invalidate_name(self._private[ino])
         return ino
 
-    def _show(self, name: Name) -> None:
-        """Tell this mount's caches of a new name. The service tells only other mounts."""
+    def _invalidate_name(self, name: Name) -> None:
+        """Invalidate a new name in this mount's caches. The service notifies only other mounts."""
         self.meta.events.notification.emit(pb.Notification(inval_entry=pb.InvalEntry(parent=name[0], name=name[1])))
 
     # --- contents ---
 
-    async def draft(self, attr: Attr, why: str, size: int) -> Draft:
-        """A draft with the first `size` bytes that the volume has of a file."""
-        draft, chunk = Draft(attr, why, size, lacks_base=size > BASE_BYTES_MAX), 0
+    async def draft(self, attr: Attr, reason: str, size: int) -> Draft:
+        """Return a draft that contains the first `size` bytes of the file as it is stored in the volume."""
+        draft, chunk = Draft(attr, reason, size, lacks_base=size > BASE_BYTES_MAX), 0
         try:
             while chunk * CHUNK_BYTES < size and not draft.lacks_base:
                 response = await self.ask(read_slices=pb.ReadSlices(ino=attr.ino, first_chunk=chunk, chunks=1))
-                for index, known in chunk_maps(response).items():
-                    for one in known.extents:
-                        piece = self._piece(index, one, known, attr.ino)._replace(is_own=False)
-                        if one.slice != ZEROS and piece.start < size:
+                for index, chunk_map in chunk_maps(response).items():
+                    for extent in chunk_map.extents:
+                        piece = self._piece(index, extent, chunk_map, attr.ino)._replace(is_own=False)
+                        if extent.slice != ZEROS and piece.start < size:
                             draft.pieces.append(piece.within(0, size))
                 chunk += max(response.chunk_count, 1)
         except FsError:
@@ -188,52 +198,57 @@ class SetAsideFiles:
         return draft
 
     def commit(self, draft: Draft, commit: pb.CommitSlices) -> None:
-        """Write a commit over a draft."""
-        for new in commit.slices:
-            extent = SliceExtent(new.pos, new.len, new.slice, new.off, new.size, bool(new.data))
-            piece = self._piece(new.chunk, extent, ChunkMap((), {new.slice: new.data}), 0)
-            draft.put(piece.start, piece.end, [piece] if new.slice else [])
+        """Apply the slices of a commit to a draft."""
+        for new_slice in commit.slices:
+            extent = SliceExtent(
+                new_slice.pos, new_slice.len, new_slice.slice, new_slice.off, new_slice.size, bool(new_slice.data)
+            )
+            piece = self._piece(new_slice.chunk, extent, ChunkMap((), {new_slice.slice: new_slice.data}), 0)
+            draft.put(piece.start, piece.end, [piece] if new_slice.slice else [])
 
-    def _piece(self, chunk: int, extent: SliceExtent, known: ChunkMap, ino: int) -> DraftPiece:
+    def _piece(self, chunk: int, extent: SliceExtent, chunk_map: ChunkMap, ino: int) -> DraftPiece:
         start = chunk * CHUNK_BYTES + extent.pos
 
         async def read(off: int, length: int) -> bytes:
             place = FilePosition(ino, start) if ino else None
-            return await self._data.compactor().read(extent._replace(off=off, length=length), known, place)
+            return await self._data.compactor().read(extent._replace(off=off, length=length), chunk_map, place)
 
         return DraftPiece(start, start + extent.length, extent.off, read)
 
     # --- copies ---
 
-    async def keep_unsaved(self, file: OpenFile, why: str) -> None:
-        """Set an open file aside, whose written data cannot be committed."""
+    async def keep_unsaved(self, file: OpenFile, reason: str) -> None:
+        """Set aside an open file whose dirty data cannot be committed."""
         names = self.names()
         await self.learn(names, file.ino, file.attr.fields.parent)
         name = names.get(file.ino, (file.attr.fields.parent, unknown_name(file.ino)))
-        draft = await self.draft(file.attr, why, min(file.data.size, file.attr.fields.size))
+        draft = await self.draft(file.attr, reason, min(file.data.size, file.attr.fields.size))
         await self.keep(draft, name, names, names, file)
 
     async def keep(
-        self, draft: Draft, name: Name, wanted: Mapping[int, Name], real: Mapping[int, Name], file: OpenFile | None
+        self, draft: Draft, name: Name, local_names: Mapping[int, Name], volume_names: Mapping[int, Name], file: OpenFile | None
     ) -> None:
-        """Make a copy, with the unsaved data of `file`. `wanted` has the directories' names as programs know them, and `real`
-        those in the volume."""
+        """Save the draft, together with the unsaved data of `file`, in the first place that accepts it.
+
+        `local_names` has the directories' names as this mount's programs know them, and `volume_names` their actual names in
+        the volume.
+        """
         for piece in file.data.unsaved() if file is not None else ():
             draft.put(piece.start, piece.end, [piece])
             draft.size = max(draft.size, piece.end)
-        path, aside = self.path(name, wanted), name_aside(name[1])
+        path, copy_name = self.path(name, local_names), name_aside(name[1])
         uid, gid = user_namespace.own_user()
         own_user = pb.Cred(uid=uid, gid=gid, skip_checks=True)
         for is_beside in (True, False) if await self._may_go_beside(draft) else (False,):
             with contextlib.suppress(FsError):
                 parent = name[0] if is_beside else await self.private_directory(own_user)
-                await self._to_volume(draft, (parent, aside))
-                self.listed.add(path, self.place((parent, aside), real), draft.reason)
+                await self._to_volume(draft, (parent, copy_name))
+                self.listed.add(path, self.place((parent, copy_name), volume_names), draft.reason)
                 return
         problem = ""
         for base in self._local_bases():
             try:
-                self.listed.add(path, await self._to_disk(draft, base, aside), draft.reason)
+                self.listed.add(path, await self._to_disk(draft, base, copy_name), draft.reason)
                 return
             except OSError as error:
                 problem = str(error)
@@ -241,14 +256,17 @@ class SetAsideFiles:
         _log.error("a file is lost: neither the volume nor this machine takes it", path=path, why=draft.why, here=problem)
 
     async def _may_go_beside(self, draft: Draft) -> bool:
-        """Whether the copy may go beside the file. False if another mount has given the file away, or has moved it and the copy
-        has bytes from the new place."""
-        known = draft.attr.fields
+        """Return whether the copy may be placed in the file's directory.
+
+        It may not if another mount has changed the file's owner, or has moved the file and the copy contains bytes from the new
+        location.
+        """
+        cached = draft.attr.fields
         try:
-            now = Attr((await self.ask(getattr=pb.GetAttr(ino=known.ino))).attr).fields
+            current = Attr((await self.ask(getattr=pb.GetAttr(ino=cached.ino))).attr).fields
         except FsError:
             return draft.is_own
-        return now.uid == known.uid and (now.parent == known.parent or draft.is_own)
+        return current.uid == cached.uid and (current.parent == cached.parent or draft.is_own)
 
     async def _to_volume(self, draft: Draft, name: Name) -> None:
         """Write a draft to the volume. The copy gets its name when it is complete."""
@@ -257,29 +275,36 @@ class SetAsideFiles:
         try:
             async for offset, block in draft.blocks(self._block_bytes):
                 await self._store(ino, offset, block)
-            valid, mtime_ns = FATTR_SIZE | FATTR_MODE | FATTR_MTIME, fields.mtime_s * NS + fields.mtime_nsec
+            valid = FATTR_SIZE | FATTR_MODE | FATTR_MTIME
+            mtime_ns = fields.mtime_s * NS + fields.mtime_nsec
             mtime_ns = max(min(mtime_ns, 2**63 - 1), -(2**63))
-            last = pb.SetAttr(ino=ino, valid=valid, size=draft.size, mode=fields.mode & 0o700, mtime_ns=mtime_ns, cred=owner)
-            await self._change(setattr=last)
+            set_attr = pb.SetAttr(
+                ino=ino, valid=valid, size=draft.size, mode=fields.mode & 0o700, mtime_ns=mtime_ns, cred=owner
+            )
+            await self._change(setattr=set_attr)
             await self._change(link=pb.Link(ino=ino, parent=name[0], name=name[1], cred=owner))
-            self._show(name)
+            self._invalidate_name(name)
         finally:
             self.meta.release(ino)
 
     async def _store(self, ino: int, offset: int, block: bytes) -> None:
-        number, (chunk, pos), size = await self.meta.slice_ids.next(), divmod(offset, CHUNK_BYTES), len(block)
+        slice_id = await self.meta.slice_ids.next()
+        chunk, pos = divmod(offset, CHUNK_BYTES)
+        size = len(block)
         try:
-            digest = await self._data.transfers.pack_uploader.put(number, 0, block, lambda: True)
-            new = pb.NewSlice(chunk=chunk, pos=pos, slice=number, size=size, len=size, digests=digest)
-            await self._change(commit_slices=pb.CommitSlices(ino=ino, slices=[new]))
+            digest = await self._data.transfers.pack_uploader.put(slice_id, 0, block, lambda: True)
+            new_slice = pb.NewSlice(chunk=chunk, pos=pos, slice=slice_id, size=size, len=size, digests=digest)
+            await self._change(commit_slices=pb.CommitSlices(ino=ino, slices=[new_slice]))
         finally:
-            self.meta.slice_ids.settled(number)
+            self.meta.slice_ids.settled(slice_id)
 
     def _local_bases(self) -> list[Path]:
         if self._data.codec.is_encrypted:
             return [_MEMORY]
-        own = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")) / "keelfs"
-        return [one for one in (own, _SHARED, _MEMORY) if one.is_absolute() and not one.is_relative_to(self.listed.top)]
+        state_dir = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")) / "keelfs"
+        return [
+            base for base in (state_dir, _SHARED, _MEMORY) if base.is_absolute() and not base.is_relative_to(self.listed.top)
+        ]
 
     async def _to_disk(self, draft: Draft, base: Path, name: bytes) -> str:
         fields, run = draft.attr.fields, asyncio.to_thread
@@ -302,12 +327,12 @@ class SetAsideFiles:
         return str(target)
 
     def _local_directory(self, base: Path) -> Path:
-        """A directory that only this process's user may enter."""
+        """Return a directory below `base` that only this process's user may enter, creating it if necessary."""
         base.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = self._local.get(base)
-        if found is None or not found.is_dir() or found.lstat().st_uid != os.geteuid():
-            found = self._local[base] = Path(tempfile.mkdtemp(prefix="keelfs-set-aside-", dir=base))
-        return found
+        directory = self._local.get(base)
+        if directory is None or not directory.is_dir() or directory.lstat().st_uid != os.geteuid():
+            directory = self._local[base] = Path(tempfile.mkdtemp(prefix="keelfs-set-aside-", dir=base))
+        return directory
 
     def ask(self, **operation: object) -> asyncio.Future[pb.Response]:
         return self.meta.sender.send(pb.Request(**operation), change=False)  # type: ignore[arg-type]  # one field, by its name
@@ -317,12 +342,12 @@ class SetAsideFiles:
 
 
 def unknown_name(ino: int) -> bytes:
-    """What a path shows for an inode whose name is not known."""
+    """Return the placeholder that a path shows for an inode whose name is unknown."""
     return b"[inode %d]" % ino
 
 
 def name_aside(name: bytes) -> bytes:
-    """A name that no file has."""
+    """Return the name for a file's copy. A random suffix makes it unique."""
     return b"%b.set-aside-%b" % (name[:_NAME_BYTES], secrets.token_hex(4).encode())
 
 
@@ -331,5 +356,5 @@ def _owner(attr: Attr) -> pb.Cred:
 
 
 def _printable(text: str) -> str:
-    """One line of valid UTF-8."""
-    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+    """Escape unprintable characters, so that the text is a single line of valid UTF-8."""
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

@@ -23,8 +23,11 @@ _log = get_logger(__name__)
 
 
 class UsedFiles:
-    """`unreported`: the reads that the service has not confirmed. `cached`: the inodes that the kernel can read without a
-    request. They count as read every day, and so do open files."""
+    """Tracks the files that this client reads, and reports them to the service.
+
+    `unreported` has the inodes whose reads the service has not confirmed. `cached` has the inodes that the kernel can read
+    without asking the mount. Cached inodes and open files count as read every day.
+    """
 
     def __init__(self, cache: MetadataCache) -> None:
         self.unreported: Final = NumberSet()
@@ -33,7 +36,7 @@ class UsedFiles:
         self._files = cache.files
         self._today = NumberSet()
         self._day = 0
-        self._warned: set[str] = set()  # today
+        self._warned: set[str] = set()  # the warnings that were logged today
 
     @property
     def is_idle(self) -> bool:
@@ -48,13 +51,13 @@ class UsedFiles:
         if ino in self._today:
             return False
         if self.unreported.add(ino):
-            self._today.add(ino)  # without room, the file is reported again, and the leader drops that
+            self._today.add(ino)  # if the set is full, the file is reported twice, which the leader ignores
         else:
             self._overflow()
         return True
 
     def follow_day(self) -> None:
-        """Start over if the leader's clock shows another day."""
+        """Start a new day of reports if the date on the leader's clock has changed."""
         day = self._meta.time.now_ns() // DAY_NS
         if day != self._day:
             self._day, self._today, self._warned = day, NumberSet(), set()
@@ -64,12 +67,12 @@ class UsedFiles:
                 self._overflow()
 
     async def report(self) -> None:
-        """Send the unreported reads, one request at a time. After a failure, the rest stays for the next call."""
+        """Send the unreported reads, one request at a time. After a failure, the next call sends the rest."""
         waiting = iter(self.unreported)
         try:
             while batch := list(islice(waiting, BATCH_MAX)):
                 if (drained := self._meta.drained()) is not None:
-                    await drained  # the leader drops files that only the journal has
+                    await drained  # the leader would ignore files that exist only in the journal
                 await self._send(batch)
         except FsError as error:
             self._warn("cannot report which files were read; this client will try again", why=str(error))
@@ -84,7 +87,8 @@ class UsedFiles:
             await self._send(inodes[: len(inodes) // 2])
             await self._send(inodes[len(inodes) // 2 :])
         else:
-            if day == self._day:  # otherwise they may have been read again since the leader recorded them
+            # If the day has changed, the files may have been read again since the leader recorded them.
+            if day == self._day:
                 self.unreported.discard_all(inodes)
 
     def _overflow(self) -> None:

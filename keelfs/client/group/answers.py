@@ -1,8 +1,10 @@
 """Answers the requests of other members.
 
-Files leave the disk unverified: the reader verifies them, and asks again with FRESH if they are damaged. While a request waits,
-WAIT frames show that this member is alive. Shortly before the longest wait of any asker is over, it answers NO.
-An answer waits for its share of the memory (memory.py) before it reads the disk.
+Cached blocks are sent without verification: the reader verifies them, and asks again with FRESH if they are damaged. While a
+request waits, WAIT frames show that this member is alive. Shortly before the requester's deadline, this member gives up and
+answers NO.
+
+An answer reserves its memory (memory.py) before it reads the disk.
 """
 
 from __future__ import annotations
@@ -38,14 +40,18 @@ from keelfs.objects import block
 from keelfs.objects.layout import ORIGIN_SHIFT
 from keelfs.objects.slices import CHUNK_BYTES
 
-_DRAIN_S: Final = 0.02  # a copy still takes the network after the socket's buffer has accepted it
-_WAVE_S: Final = 1.0  # older relays may have dropped the block
+_DRAIN_S: Final = 0.02  # a block still uses bandwidth after the socket's buffer has accepted it
+_WAVE_S: Final = 1.0  # after this time, the relays of a wave may have dropped the block
 
 T = TypeVar("T")
 
 
 class Responder:
-    """Answers other members. `holdings`: None if this member has no weight. `receiving`: the blocks it reads from others."""
+    """Answers the requests of other members.
+
+    `holdings` is None if this member has no weight. `receiving` has the blocks that it is reading from other members, and can
+    relay.
+    """
 
     def __init__(
         self,
@@ -66,7 +72,7 @@ class Responder:
         self._sending, self._loading = memory.sending, memory.loading
         self._overdraft = Overdraft(max(data.buffer_bytes // 2 // data.block_bytes, 1))
         self._waves: dict[BlockRef, Wave] = {}
-        self._as_owner: dict[int, Callable[[OwnedBlocks, MemberChannel, bytes, BlockRequest], Awaitable[None]]] = {
+        self._owner_handlers: dict[int, Callable[[OwnedBlocks, MemberChannel, bytes, BlockRequest], Awaitable[None]]] = {
             MemberOp.FETCH: self._fetch,
             **dict.fromkeys((MemberOp.DIRECT, MemberOp.FRESH, MemberOp.COPY), self._send),
             MemberOp.HOLDS: self._holds,
@@ -75,31 +81,31 @@ class Responder:
             MemberOp.PUT: self._put,
         }
 
-    async def answer(self, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
+    async def answer(self, channel: MemberChannel, requester: bytes, request: BlockRequest) -> None:
         """Answer another member's request. Raises MemberFailed."""
         op, ref = request.op, request.ref
-        if (parts := self._at_once(asker, request)) is not None:
+        if (parts := self._read_immediately(requester, request)) is not None:
             size = sum(map(len, parts))
             if rest := channel.begin_send(data_frame(size, size), *parts):
-                with self._sending.reserve(size, asker):  # it fits
+                with self._sending.reserve(size, requester):  # granted immediately: `_read_immediately` checked that it fits
                     await channel.write(rest)
         elif op == MemberOp.PING:
             await channel.send(YES)
-        elif op == MemberOp.RELAY:  # the group has given out this block already
+        elif op == MemberOp.RELAY:  # needs no access check, because the owner has already released this block
             await self._relay(channel, ref)
-        elif op not in self._as_owner or self._holdings is None or not self._is_valid(request):
+        elif op not in self._owner_handlers or self._holdings is None or not self._is_valid(request):
             await channel.send(NO)
         elif op == MemberOp.PUT or self._rights.is_known(ref) or await self._rights.confirm(ref, request.place):
-            await self._as_owner[op](self._holdings, channel, asker, request)
+            await self._owner_handlers[op](self._holdings, channel, requester, request)
         else:
             await channel.send(NO)
 
-    def _at_once(self, asker: bytes, request: BlockRequest) -> list[Buffer] | None:
-        """The answer to a small read from the page cache, by the shortest way. None for any other request."""
+    def _read_immediately(self, requester: bytes, request: BlockRequest) -> list[Buffer] | None:
+        """Return the answer to a small read that the page cache can serve without waiting, or None for any other request."""
         holdings = self._holdings
         if request.op != MemberOp.FETCH or holdings is None or not (self._is_valid(request) and request.is_short):
             return None
-        may_send = self._rights.is_known(request.ref) and self._sending.fits(SHORT_BYTES, asker)
+        may_send = self._rights.is_known(request.ref) and self._sending.fits(SHORT_BYTES, requester)
         return holdings.files.read_now(request) if may_send else None
 
     def _is_valid(self, request: BlockRequest) -> bool:
@@ -109,34 +115,34 @@ class Responder:
         is_block = 0 < ref.size <= self._block_bytes and ref.number < CHUNK_BYTES // self._block_bytes
         return is_block and request.first + request.segments <= block.segment_count(ref.size)
 
-    async def _fetch(self, holdings: OwnedBlocks, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
+    async def _fetch(self, holdings: OwnedBlocks, channel: MemberChannel, requester: bytes, request: BlockRequest) -> None:
         ref = request.ref
         if request.segments or ref.size <= SMALL_BYTES:
-            await self._send(holdings, channel, asker, request)
+            await self._send(holdings, channel, requester, request)
             return
         wave, now_s = self._waves.get(ref), self._loop.time()
         if wave is None or now_s - wave.began_s > _WAVE_S:
             wave = self._waves[ref] = Wave(now_s)
-        if (relay := wave.relay_for(asker)) is not None:
+        if (relay := wave.relay_for(requester)) is not None:
             await channel.send(protocol.FRAME.pack(FrameKind.ELSEWHERE, 0, len(relay)), relay)
             return
         wave.sending += 1
         try:
-            await self._send(holdings, channel, asker, request)
+            await self._send(holdings, channel, requester, request)
         finally:
-            self._loop.call_later(_DRAIN_S, self._sent, ref, wave)
+            self._loop.call_later(_DRAIN_S, self._on_sent, ref, wave)
 
-    def _sent(self, ref: BlockRef, wave: Wave) -> None:
+    def _on_sent(self, ref: BlockRef, wave: Wave) -> None:
         wave.sending -= 1
         if not wave.sending and self._waves.get(ref) is wave:
             del self._waves[ref]
 
-    async def _send(self, holdings: OwnedBlocks, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
+    async def _send(self, holdings: OwnedBlocks, channel: MemberChannel, requester: bytes, request: BlockRequest) -> None:
         """Send a block, loading it first if necessary. Hold no memory while waiting for the store, which may hang."""
         op, ref = request.op, request.ref
         load = holdings.reload(ref, request.place) if op == MemberOp.FRESH else holdings.loading(ref)
         if load is None:
-            with self._sending.reserve(request.answer_bytes_max, asker) as granted:
+            with self._sending.reserve(request.answer_bytes_max, requester) as granted:
                 has_memory = await self._wait_for(channel, granted)
                 if has_memory and (parts := await self._wait_for(channel, holdings.files.read(request))):
                     await protocol.send_data(channel, parts)
@@ -148,16 +154,16 @@ class Responder:
             and (op != MemberOp.COPY or load.needs_no_member)
             and (data := await self._wait_for(channel, load.data))
         ):
-            with self._sending.reserve(request.answer_bytes_max, asker) as granted:
+            with self._sending.reserve(request.answer_bytes_max, requester) as granted:
                 with self._overdraft.keeping(id(data)) as may_keep:
                     if not (may_keep or granted.done()):
-                        load = data = None  # it reads the block from the disk when its turn comes
+                        load = data = None  # free the block, and read it from the disk once memory is granted
                     has_memory = await self._wait_for(channel, granted)
                 parts = None if data is None else parts_for(request, getter(data))
                 if has_memory and (parts := parts or await self._wait_for(channel, holdings.files.read(request))):
                     await protocol.send_data(channel, parts)
                     return
-        load = data = parts = None  # the asker may not read this either
+        load = data = parts = None  # free the block first: the send hangs if the requester has stopped reading
         await channel.send(NO)
 
     async def _relay(self, channel: MemberChannel, ref: BlockRef) -> None:
@@ -171,7 +177,7 @@ class Responder:
                         return
                 elif not await self._wait_for(channel, transfer.changed()):
                     break
-        del transfer  # the asker may not read this either
+        del transfer  # free the block first: the send hangs if the requester has stopped reading
         await channel.send(NO)
 
     async def _holds(self, holdings: OwnedBlocks, channel: MemberChannel, _: bytes, request: BlockRequest) -> None:
@@ -185,10 +191,10 @@ class Responder:
         await self._wait_for(channel, holdings.evict(request.ref))
         await channel.send(YES)
 
-    async def _put(self, holdings: OwnedBlocks, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
+    async def _put(self, holdings: OwnedBlocks, channel: MemberChannel, requester: bytes, request: BlockRequest) -> None:
         ref = request.ref
         arriving: asyncio.Future[memoryview | None] = self._loop.create_future()
-        with self._loading.reserve(max(ref.size, WORK_BYTES_MIN), asker) as granted:
+        with self._loading.reserve(max(ref.size, WORK_BYTES_MIN), requester) as granted:
             is_wanted = await self._wait_for(channel, granted) and await self._wait_for(channel, holdings.holds(ref)) is False
             if not is_wanted or (load := holdings.expect(ref, arriving)) is None:
                 await channel.send(NO)
@@ -203,12 +209,16 @@ class Responder:
             await channel.send(YES if await self._wait_for(channel, load.is_kept) else NO)
 
     async def _wait_for(self, channel: MemberChannel, future: asyncio.Future[T]) -> T | None:
-        """The future's result, or None if the asker cannot wait that long. WAIT frames follow the clock, because an answer may
-        wait for several things in a row, and for each only briefly."""
+        """Wait for a future while sending WAIT frames. Return its result, or None if the requester cannot wait that long.
+
+        The frames are sent at fixed times of the clock. With a timer for each call, an answer that makes several short waits in
+        a row would send none.
+        """
         silence_s = self._settings.silence_s
         while not future.done():
             now_s = self._loop.time()
-            left_s, frame_s = channel.until_s - silence_s - now_s, silence_s / 4 - now_s % (silence_s / 4)
+            left_s = channel.until_s - silence_s - now_s
+            frame_s = silence_s / 4 - now_s % (silence_s / 4)
             if left_s <= 0:
                 return None
             await asyncio.wait([future], timeout=min(frame_s, left_s))

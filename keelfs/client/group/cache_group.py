@@ -1,10 +1,10 @@
-"""This process as a member of a cache group: what the data path and warm-ups ask of the group.
+"""This process as a member of a cache group. The data path and warm-ups use the group through this module.
 
 Rules
  - A block's owner is the first member of its ranking that is not avoided. Only the owner keeps it on disk.
  - The group never fails a read. If it has no verified bytes, the result is None, and the caller reads from the store.
  - Every byte is verified against the block's digest from the metadata service. A block without one bypasses the group.
- - After damage, the owner fetches the block from the store again. If its answer is still wrong, it is avoided.
+ - If a block is damaged, its owner fetches it from the store again. An owner whose answer is still wrong is avoided.
  - Written blocks go to their owners in the background, after the store has them.
 """
 
@@ -48,14 +48,17 @@ from keelfs.objects.object_store import ObjectStore
 
 _JOIN_S: Final = 3.0
 _LISTEN_AGAIN_S: Final = 1.0
-_NETWORK_THREADS: Final = 64  # most of them wait
+_NETWORK_THREADS: Final = 64  # these threads mostly wait for sockets
 _VERIFYING_THREADS: Final = 8
 _TRAILERS_MAX: Final = 1024
 
 
 class CacheGroup:
-    """A cache group's member. Call `start`, and `close` after the data path's. `seed`: see `seed_of`. `hits` and `misses` count
-    reads. The process's data path must use `memory.whole` and `download`, so that one limit applies to both."""
+    """One member of a cache group. Call `start` first, and `close` after the data path has been closed.
+
+    `seed` comes from `seed_of`. `hits` and `misses` count reads. The process's data path must use `memory.whole` and
+    `download`, so that it shares its memory and bandwidth limits with the group.
+    """
 
     def __init__(
         self,
@@ -89,7 +92,7 @@ class CacheGroup:
         self._listener: MemberListener | None = None
         self._starting = BackgroundTasks()
         self._offers = BackgroundTasks()
-        self._is_behind = False  # the group is so far behind that writers leave blocks out
+        self._is_behind = False  # the group is so far behind that writers skip offering their blocks
 
     @property
     def fetched_bytes(self) -> int:
@@ -115,7 +118,7 @@ class CacheGroup:
         self._starting.start(retry())
 
     async def close(self) -> None:
-        """Hand over the written blocks, and stop."""
+        """Finish sending written blocks to their owners, and leave the group."""
         if self._offers:
             await asyncio.wait(self._offers, timeout=self.settings.deadline_s)
         await cancel_all([*self._offers, *self._starting])
@@ -129,23 +132,32 @@ class CacheGroup:
     # reading
 
     async def read(self, ref: BlockRef, place: FilePosition | None, first: int, count: int) -> memoryview | None:
-        """The verified payload of `count` segments from number `first` on. Raises FsError only for a missing key."""
-        found = await self._read(BlockRequest(MemberOp.FETCH, ref, place, first, count))
-        return None if found is None else found[1]
+        """Return the verified payload of `count` segments, starting with segment `first`, or None on a miss.
+
+        Raises FsError only if an encryption key is missing.
+        """
+        hit = await self._read(BlockRequest(MemberOp.FETCH, ref, place, first, count))
+        return None if hit is None else hit[1]
 
     async def read_whole(self, ref: BlockRef, place: FilePosition | None) -> tuple[Buffer, memoryview] | None:
-        """The verified object as stored, and the payload of its segments. Raises FsError only for a missing key."""
-        found = await self._read(BlockRequest(MemberOp.FETCH, ref, place))
-        return None if found is None else (found[0][: -block.hashes_bytes(ref.size)], found[1])
+        """Return the verified object as it is stored and its payload, or None on a miss.
+
+        Raises FsError only if an encryption key is missing.
+        """
+        hit = await self._read(BlockRequest(MemberOp.FETCH, ref, place))
+        return None if hit is None else (hit[0][: -block.hashes_bytes(ref.size)], hit[1])
 
     async def _read(self, request: BlockRequest) -> tuple[memoryview, memoryview] | None:
-        """The answer, and the payload of its segments."""
+        """Return the owner's raw answer and the verified payload of its segments, or None on a miss."""
         owner = self.owner(request.ref)
         digest = b"" if owner is None else self.digests.known(request.ref) or await self.digests.of(request.ref, request.place)
         since_s = self._loop.time()
         while owner is not None and digest:
-            is_mine = owner.key == self.membership.key
-            data, relay = (await self._load(request), None) if is_mine else await self._receive(owner, request, since_s)
+            is_local = owner.key == self.membership.key
+            if is_local:
+                data, relay = await self._load(request), None
+            else:
+                data, relay = await self._receive(owner, request, since_s)
             if data is None:
                 if relay is None or self._loop.time() >= self.peers.peer_timeout.due_s(since_s, request.ref):
                     break
@@ -160,7 +172,7 @@ class CacheGroup:
                 if request.op != MemberOp.FRESH:
                     request = request._replace(op=MemberOp.FRESH if relay is None else MemberOp.DIRECT)
                     continue
-                if not is_mine:
+                if not is_local:
                     self.peers.blame(owner, MemberUnfit(f"it sends wrong data: {error}"))
                 break
             self.hits += 1
@@ -169,11 +181,11 @@ class CacheGroup:
         return None
 
     async def _verify(self, request: BlockRequest, digest: bytes, data: memoryview) -> memoryview:
-        if request.is_short:  # not by the length of `data`, which may be compressed
+        if request.is_short:  # the length of `data` is no measure of the work, because it may be compressed
             try:
                 return self._verified(request, digest, data)
             except FsError:
-                pass  # the key is new, and only a thread may read it
+                pass  # the key is not loaded yet, and only a thread may load it
         return await self._verifying.run(self._verified, request, digest, data)
 
     def _verified(self, request: BlockRequest, digest: bytes, data: memoryview) -> memoryview:
@@ -185,7 +197,7 @@ class CacheGroup:
         return block.verify_by_hashes(trailer, hashes, 0, len(trailer.starts) - 1, data)
 
     def _proven_trailer(self, ref: BlockRef, digest: bytes, end: bytes) -> tuple[Trailer, bytes]:
-        """The trailer and the hashes at the end of an answer."""
+        """Verify the end of an answer against the digest, and return its trailer and hashes. Raises BlockCorrupt."""
         length = block.hashes_bytes(ref.size)
         tail, hashes = end[:-length], end[-length:]
         if block.digest_of(tail, hashes, ref.size) != digest:
@@ -195,7 +207,7 @@ class CacheGroup:
         return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref))), hashes
 
     def owner(self, ref: BlockRef) -> CacheMember | None:
-        """The block's owner; None if the group has no member with a weight that is not avoided."""
+        """Return the block's owner, or None if no member has a weight or all candidates are avoided."""
         for member in self.membership.placement.ranked(ref):
             if member.key not in self.peers.avoided:
                 return member
@@ -224,7 +236,10 @@ class CacheGroup:
     async def _receive(
         self, owner: CacheMember, request: BlockRequest, since_s: float
     ) -> tuple[memoryview | None, CacheMember | None]:
-        """The answer, and the relay that the owner has named. A large block is passed on to others while it arrives."""
+        """Request a block from its owner. Return the data (None on failure) and the relay that the owner named, if any.
+
+        A large block can be relayed to other members while it is still arriving.
+        """
         ref, transfer, relay = request.ref, Transfer(request.answer_bytes_max), None
         if request.segments or ref.size <= SMALL_BYTES:
             has_arrived = await self.peers.ask(owner, request, transfer, (), since_s) is True
@@ -245,8 +260,11 @@ class CacheGroup:
     # writing
 
     async def offer(self, ref: BlockRef, parts: Sequence[Buffer]) -> None:
-        """Send an object that is in the store, followed by its hashes, to its owner. The parts must not change any more. This
-        waits only while too much is on its way; if that takes long, objects are left out until the group has caught up."""
+        """Send an uploaded object, followed by its hashes, to its owner in the background.
+
+        The caller must not modify `parts` afterwards. The call waits only while too much data is in flight. If that wait times
+        out, objects are skipped until the group has caught up.
+        """
         share, size = self.memory.offers, max(ref.size, WORK_BYTES_MIN)
         while not share.fits(size):
             if self._is_behind:
@@ -271,8 +289,10 @@ class CacheGroup:
     # warm-ups
 
     async def warm(self, ref: BlockRef, place: FilePosition, *, is_requested: bool = True) -> None:
-        """Return when the block's owner has it on disk. No bytes come here. `is_requested` is False for a prefetch, which
-        evicts no block that is in use. Raises FsError."""
+        """Make the block's owner load it to disk, and wait for that. The block is not sent to this member.
+
+        `is_requested` is False for a prefetch, which evicts no block that is in use. Raises FsError.
+        """
         if not await self.digests.of(ref, place):
             raise FsError(errno.EIO, NO_DIGEST)
         for _ in range(RANKS):  # after a failure, the next member stands in
@@ -282,10 +302,8 @@ class CacheGroup:
             if self.holdings is not None and owner.key == self.membership.key:
                 is_kept = await asyncio.shield(self.holdings.warm(ref, place, is_requested=is_requested))
             else:
-                is_kept = (
-                    await self.peers.ask(owner, BlockRequest(MemberOp.WARM if is_requested else MemberOp.PREFETCH, ref, place))
-                    is True
-                )
+                op = MemberOp.WARM if is_requested else MemberOp.PREFETCH
+                is_kept = await self.peers.ask(owner, BlockRequest(op, ref, place)) is True
             if is_kept:
                 return
             if owner.key not in self.peers.avoided:

@@ -1,7 +1,7 @@
-"""One TCP connection between two members, on the event loop. Every wait has a limit, and every failure is a MemberFailed.
+"""One TCP connection between two members, on the event loop. Every wait has a timeout, and every failure is a MemberFailed.
 
-It carries three things: the bytes of the handshake, short messages, and bulk data whose length a message has announced. The
-last two are encrypted if the handshake says so. Threads move the bulk data, so that the turns of the event loop stay short.
+The connection carries the handshake, short messages, and bulk data whose length a message has announced. Messages and bulk data
+are encrypted if the handshake agreed on that. Threads transfer the bulk data, so that it does not delay the event loop.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from keelfs.client.group.records import RecordCipher
 from keelfs.objects.cipher import TAG_BYTES
 
 _LENGTH: Final = struct.Struct("<I")
-_RECORD_BYTES: Final = 256 << 10  # of bulk data; it fits into a core's cache
-_HANDSHAKE_BYTES: Final = 128  # read at once; the first request usually comes with the last proof
+_RECORD_BYTES: Final = 256 << 10  # the size of a record of bulk data, which fits into a CPU core's cache
+_HANDSHAKE_BYTES: Final = 128  # the size of one read; the first request usually arrives with the last proof
 _PROGRESS_BYTES: Final = 4 * _RECORD_BYTES
-#: A thread works on one transfer for this long. Then it makes way for others, and the event loop checks the timeouts. On a busy
-#: machine each such change takes long, and short steps would move only one socket buffer each.
+#: A thread works on one transfer for this long. Then it yields to other transfers, and the event loop checks the timeouts. On a
+#: busy machine each such switch is slow, and shorter steps would transfer only one socket buffer each.
 _STEP_S: Final = 0.1
-_CHANGED: Final = "its data fails authentication, so it was changed on the way"
+_TAMPERED: Final = "its data fails authentication, so it was changed on the way"
 
 
 class MemberFailed(ClientError):
-    """The connection is of no use any more."""
+    """The connection has failed and cannot be used any more."""
 
 
 class MemberSilent(MemberFailed):
@@ -47,12 +47,15 @@ class MemberUnfit(MemberFailed):
 
 
 class MemberLate(MemberUnfit):
-    """The time for the exchange is over."""
+    """The deadline of the exchange has passed."""
 
 
 class MemberChannel:
-    """A connection to a member, for one task at a time. `silence_s`: the longest wait for progress. `until_s`: the loop's time
-    at which the exchange must be over; `extend` may then return a later one. The handshake sets `sending` and `receiving`."""
+    """A connection to a member, which one task at a time may use.
+
+    `silence_s` is the longest wait for progress. `until_s` is the deadline of the exchange, on the loop's clock; when it is
+    reached, `extend` may return a later one. The handshake sets the ciphers `sending` and `receiving`.
+    """
 
     def __init__(self, sock: socket.socket, threads: Workers, silence_s: float) -> None:
         self.silence_s = silence_s
@@ -69,7 +72,8 @@ class MemberChannel:
         self._is_watched = False
         self._readable: asyncio.Future[bool] | None = None
         self._waits_since_s = 0.0
-        self._gives_up_s = self._timer_s = math.inf  # for `_readable`; when the timer fires
+        self._read_deadline_s = math.inf  # when `_readable` times out
+        self._timer_s = math.inf  # when `_timer` fires
         self._timer: asyncio.TimerHandle | None = None
         sock.setblocking(False)
         with contextlib.suppress(OSError):
@@ -85,7 +89,7 @@ class MemberChannel:
         try:
             channel._sock.connect((host, port))
         except BlockingIOError:
-            pass  # the first `write` waits for it, and reports its error
+            pass  # the first `write` waits for the connection, and reports a failure
         except OSError as error:
             channel.close()
             raise _failed(error) from error
@@ -102,7 +106,7 @@ class MemberChannel:
             self._step.add_done_callback(self._close_after)
 
     def _close_after(self, step: asyncio.Future[bool]) -> None:
-        step.exception()  # nobody else waits for it
+        step.exception()  # retrieve the exception, so that asyncio does not log it
         self._sock.close()
 
     def interrupt(self) -> None:
@@ -113,39 +117,42 @@ class MemberChannel:
     # the handshake
 
     async def read(self, size: int) -> bytes:
-        self._inbox = self._inbox or self._received(_HANDSHAKE_BYTES)
+        self._inbox = self._inbox or self._try_recv(_HANDSHAKE_BYTES)
         while len(self._inbox) < size:
             await self._until_ready(POLLIN)
-            self._inbox += self._received(_HANDSHAKE_BYTES)
+            self._inbox += self._try_recv(_HANDSHAKE_BYTES)
         data, self._inbox = self._inbox[:size], self._inbox[size:]
         return data
 
     async def write(self, *parts: Buffer) -> None:
         rest = memoryview(b"".join(parts))
-        while rest := rest[self._sent(rest) :]:
+        while rest := rest[self._try_send(rest) :]:
             await self._until_ready(POLLOUT)
 
     # messages
 
     async def receive(self, limit: int, likely: int, wait_s: float = 0.0) -> memoryview:
-        """A message of at most `limit` bytes. Up to `likely` bytes take one system call. `wait_s` replaces `silence_s` until
-        the first byte."""
-        inbox, wanted = self._inbox, _LENGTH.size + likely + TAG_BYTES
+        """Receive a message of at most `limit` bytes.
+
+        A message of up to `likely` bytes needs only one system call. If `wait_s` is set, it replaces `silence_s` as the timeout
+        for the first byte.
+        """
+        inbox, read_size = self._inbox, _LENGTH.size + likely + TAG_BYTES
         while True:
             if len(inbox) >= _LENGTH.size:
                 end = _LENGTH.size + _LENGTH.unpack_from(inbox)[0]
                 if end > _LENGTH.size + limit + TAG_BYTES:
                     raise MemberUnfit("it does not follow the protocol")
-                if (wanted := end - len(inbox)) <= 0:
+                if (read_size := end - len(inbox)) <= 0:
                     break
             if not await self._until_readable(self.silence_s if inbox else wait_s or self.silence_s):
-                self._look_again(POLLIN)
-            inbox += self._received(wanted)
+                self._raise_unless_ready(POLLIN)
+            inbox += self._try_recv(read_size)
         message, self._inbox = memoryview(inbox)[_LENGTH.size : end], inbox[end:]
         if self.receiving is None:
             return message
         if (decrypted := self.receiving.decrypt(message)) is None:
-            raise MemberFailed(_CHANGED)
+            raise MemberFailed(_TAMPERED)
         return memoryview(decrypted)
 
     async def send(self, *parts: Buffer) -> None:
@@ -159,7 +166,7 @@ class MemberChannel:
         if self.sending is not None:
             message = self.sending.encrypt(message)
         length = _LENGTH.pack(len(message))
-        sent = self._sent(length, message)
+        sent = self._try_send(length, message)
         return b"" if sent == len(length) + len(message) else (length + message)[sent:]
 
     # bulk data
@@ -179,42 +186,45 @@ class MemberChannel:
             await self._until_ready(event)
 
     def _advance(self, moves: Iterator[None], event: int) -> bool:
-        """Drive `moves`, which yields when the socket would block, for one step in a thread. Returns whether it has ended."""
+        """Run `moves` in a thread for one time slice, and return whether it has finished.
+
+        `moves` yields whenever the socket would block.
+        """
         until_s = time.monotonic() + min(_STEP_S, self.silence_s / 8)
         return all((left_s := until_s - time.monotonic()) > 0 and self._is_ready(event, left_s) for _ in moves)
 
     def _receiving_bulk(self, view: memoryview, on_progress: Callable[[int], None]) -> Iterator[None]:
-        records, unreported = self.receiving, 0
-        scratch = view if records is None else buffers.allocate(min(len(view), _RECORD_BYTES) + TAG_BYTES)
-        for at in range(0, len(view), _RECORD_BYTES):
-            piece = view[at : at + _RECORD_BYTES]
-            record = piece if records is None else scratch[: len(piece) + TAG_BYTES]
-            early, self._inbox = self._inbox[: len(record)], self._inbox[len(record) :]
-            record[: len(early)] = early
-            rest = record[len(early) :]
-            while rest and (rest := rest[self._received_into(rest) :]):
+        cipher, unreported = self.receiving, 0
+        scratch = view if cipher is None else buffers.allocate(min(len(view), _RECORD_BYTES) + TAG_BYTES)
+        for offset in range(0, len(view), _RECORD_BYTES):
+            piece = view[offset : offset + _RECORD_BYTES]
+            record = piece if cipher is None else scratch[: len(piece) + TAG_BYTES]
+            buffered, self._inbox = self._inbox[: len(record)], self._inbox[len(record) :]
+            record[: len(buffered)] = buffered
+            rest = record[len(buffered) :]
+            while rest and (rest := rest[self._try_recv_into(rest) :]):
                 yield
-            if records is not None and not records.decrypt_into(record, piece):
-                raise MemberFailed(_CHANGED)
+            if cipher is not None and not cipher.decrypt_into(record, piece):
+                raise MemberFailed(_TAMPERED)
             unreported += len(piece)
-            if unreported == _PROGRESS_BYTES or at + len(piece) == len(view):
+            if unreported == _PROGRESS_BYTES or offset + len(piece) == len(view):
                 self._loop.call_soon_threadsafe(on_progress, unreported)
                 unreported = 0
 
     def _sending_bulk(self, view: memoryview) -> Iterator[None]:
-        records = self.sending
-        scratch = view if records is None else buffers.allocate(min(len(view), _RECORD_BYTES) + TAG_BYTES)
-        for at in range(0, len(view), _RECORD_BYTES):
-            rest = piece = view[at : at + _RECORD_BYTES]
-            if records is not None:
+        cipher = self.sending
+        scratch = view if cipher is None else buffers.allocate(min(len(view), _RECORD_BYTES) + TAG_BYTES)
+        for offset in range(0, len(view), _RECORD_BYTES):
+            rest = piece = view[offset : offset + _RECORD_BYTES]
+            if cipher is not None:
                 rest = scratch[: len(piece) + TAG_BYTES]
-                records.encrypt_into(piece, rest)
-            while rest := rest[self._sent(rest) :]:
+                cipher.encrypt_into(piece, rest)
+            while rest := rest[self._try_send(rest) :]:
                 yield
 
-    # system calls: none of them waits, and they move nothing if they would have to
+    # nonblocking system calls: they transfer zero bytes if the socket is not ready
 
-    def _received(self, size: int) -> bytes:
+    def _try_recv(self, size: int) -> bytes:
         try:
             data = self._sock.recv(size)
         except BlockingIOError:
@@ -225,7 +235,7 @@ class MemberChannel:
             raise MemberFailed("it has closed the connection")
         return data
 
-    def _received_into(self, view: memoryview) -> int:
+    def _try_recv_into(self, view: memoryview) -> int:
         try:
             count = self._sock.recv_into(view)
         except BlockingIOError:
@@ -236,7 +246,7 @@ class MemberChannel:
             raise MemberFailed("it has closed the connection")
         return count
 
-    def _sent(self, *parts: Buffer) -> int:
+    def _try_send(self, *parts: Buffer) -> int:
         try:
             return self._sock.sendmsg(parts, (), socket.MSG_NOSIGNAL)
         except BlockingIOError:
@@ -253,11 +263,14 @@ class MemberChannel:
 
     async def _until_ready(self, event: int) -> None:
         if not await (self._until_readable(self.silence_s) if event == POLLIN else self._until_writable()):
-            self._look_again(event)
+            self._raise_unless_ready(event)
 
-    def _look_again(self, event: int) -> None:
-        """Raise after a wait in vain, unless the socket is ready now: this process may have been the slow one. A member that is
-        at work sends something four times within `silence_s`."""
+    def _raise_unless_ready(self, event: int) -> None:
+        """Handle a wait that has timed out: raise MemberLate or MemberSilent, unless the socket is ready by now.
+
+        The socket is checked again because this process may have caused the delay. A busy member sends a frame four times
+        within `silence_s`, so only a wait of nearly that length shows that it is silent.
+        """
         if self._is_ready(event, 0):
             return
         waited_s = self._loop.time() - self._waits_since_s
@@ -266,13 +279,16 @@ class MemberChannel:
         raise MemberSilent(f"it has not answered for {waited_s:.2g} s")
 
     def _until_readable(self, wait_s: float) -> asyncio.Future[bool]:
-        """A future that is True on data, False on timeout. The watch and the timer stay: new ones cost more than the read."""
+        """Return a future whose result is True when data arrives, or False on timeout.
+
+        The reader callback and the timer are reused between calls, because registering them costs more than the read.
+        """
         now_s = self._require_time()
         if not self._is_watched:
             self._is_watched = True
             self._loop.add_reader(self._fd, self._on_readable)
-        self._gives_up_s = now_s + wait_s
-        if self._gives_up_s < self._timer_s or self.until_s < self._timer_s:
+        self._read_deadline_s = now_s + wait_s
+        if self._read_deadline_s < self._timer_s or self.until_s < self._timer_s:
             self._set_timer()
         self._readable = self._loop.create_future()
         return self._readable
@@ -280,11 +296,11 @@ class MemberChannel:
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_s = min(self._gives_up_s, self.until_s)
+        self._timer_s = min(self._read_deadline_s, self.until_s)
         self._timer = self._loop.call_at(self._timer_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        if self._readable is not None and self._gives_up_s > self._timer_s and self._has_time(self._timer_s):
+        if self._readable is not None and self._read_deadline_s > self._timer_s and self._has_time(self._timer_s):
             self._set_timer()
             return
         self._timer, self._timer_s = None, math.inf

@@ -1,4 +1,4 @@
-"""The digests of blocks, from the metadata service. They never change, so they are remembered."""
+"""Fetches block digests from the metadata service. Digests never change, so they are cached."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.block import DIGEST_BYTES
 from keelfs.objects.slices import CHUNK_BYTES
 
-_KNOWN_BYTES_MAX: Final = 32 << 20  # for some 3 TiB of large files
+_CACHE_BYTES_MAX: Final = 32 << 20  # enough for about 3 TiB of large files
 _ENTRY_BYTES: Final = 128
 
 NO_DIGEST: Final = (
@@ -34,40 +34,40 @@ class BlockDigests:
     def __init__(self, meta: MetaClient, settings: GroupSettings) -> None:
         self._meta = meta
         self._settings = settings
-        self._known: OrderedDict[int, bytes] = OrderedDict()  # by slice; empty if it has none
+        self._known: OrderedDict[int, bytes] = OrderedDict()  # by slice; empty for a slice without digests
         self._known_bytes = 0
-        self._asking: SharedTasks[int, None] = SharedTasks()
+        self._fetches: SharedTasks[int, None] = SharedTasks()
         self._has_warned = False
 
     def known(self, ref: BlockRef) -> bytes:
-        """The block's cached digest; empty if it has none, or has not been asked for."""
+        """Return the block's cached digest, or empty bytes if it has none or the digest has not been fetched."""
         return self._known.get(ref.slice, b"")[ref.number * DIGEST_BYTES : (ref.number + 1) * DIGEST_BYTES]
 
     async def of(self, ref: BlockRef, place: FilePosition | None) -> bytes:
         """Fetch the block's digest; empty if it has none, or if the service does not answer within the group's timeout."""
         if ref.slice not in self._known and place is not None and self._meta.connected:
-            await asyncio.shield(self._asking.get(ref.slice) or self._asking.start(ref.slice, self._ask(ref.slice, place)))
+            await asyncio.shield(self._fetches.get(ref.slice) or self._fetches.start(ref.slice, self._ask(ref.slice, place)))
         return self.known(ref)
 
     async def close(self) -> None:
-        await cancel_all(self._asking.values())
+        await cancel_all(self._fetches.values())
 
     async def _ask(self, slice_id: int, place: FilePosition) -> None:
         try:
             async with asyncio.timeout(self._settings.silence_s):  # noqa: TID251  # no operation runs this
-                found = await MetaSliceService(self._meta).digests(place.ino, place.offset // CHUNK_BYTES, slice_id)
+                digests_by_slice = await MetaSliceService(self._meta).digests(place.ino, place.offset // CHUNK_BYTES, slice_id)
         except (FsError, TimeoutError):
             return
-        if found.get(slice_id) == b"":
+        if digests_by_slice.get(slice_id) == b"":
             self._warn(NO_DIGEST)
-        while self._known_bytes > _KNOWN_BYTES_MAX:
+        while self._known_bytes > _CACHE_BYTES_MAX:
             self._known_bytes -= _ENTRY_BYTES + len(self._known.popitem(last=False)[1])
-        for number, digests in found.items():
+        for number, digests in digests_by_slice.items():
             former = self._known.pop(number, None)
             self._known_bytes += len(digests) + (_ENTRY_BYTES if former is None else -len(former))
             self._known[number] = digests
 
-    def _warn(self, why: str) -> None:
+    def _warn(self, reason: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            _log.warning("some data is read from the store, and not shared with the cache group", why=why)
+            _log.warning("some data is read from the store, and not shared with the cache group", why=reason)

@@ -1,6 +1,6 @@
 """An owner's files in the disk cache. Each is a *holding*: an object followed by its hashes.
 
-Only the disks' threads open, write and remove them. They stay open after a small read (blocks/open_files.py).
+Only the disks' threads open, write and remove these files. A file stays open after a small read (blocks/open_files.py).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class HeldFiles:
         self._open = OpenCacheFiles(settings.block_bytes, descriptor_limit.raised())
 
     def read_now(self, request: BlockRequest) -> list[Buffer] | None:
-        """The parts of a short answer, if its file is open and the page cache has them."""
+        """Return the parts of a short answer without blocking, or None unless its file is open and in the page cache."""
         if (file := self._open.get(request.ref)) is None:
             return None
         try:
@@ -39,7 +39,10 @@ class HeldFiles:
             return None
 
     def read(self, request: BlockRequest) -> asyncio.Future[list[Buffer] | None]:
-        """The parts of the answer. None if the file is missing. A file that cannot have them is removed."""
+        """Read the parts of an answer in a thread. The result is None if the file is missing or damaged.
+
+        A damaged file is removed.
+        """
         name = self._name(request.ref)
         return self._cache.run(name, partial(self._read, name, request))
 
@@ -74,7 +77,7 @@ class HeldFiles:
     # in threads
 
     def _read(self, name: str, request: BlockRequest, disk: CacheDisk) -> list[Buffer] | None:
-        if (file := _opened(disk, name, request.ref)) is None:
+        if (file := _open_holding(disk, name, request.ref)) is None:
             return None
         parts = None
         try:
@@ -88,16 +91,16 @@ class HeldFiles:
         return parts
 
     def _prepare(self, name: str, ref: BlockRef, disk: CacheDisk) -> bool:
-        file = _opened(disk, name, ref) if disk.holds(name, renew=True) else None
+        file = _open_holding(disk, name, ref) if disk.holds(name, renew=True) else None
         if file is not None:
-            self._open.leave(ref, file, stays_open=not self._open.is_half_full)  # the rest is for actual reads
+            self._open.leave(ref, file, stays_open=not self._open.is_half_full)  # leave room for actual reads
         return file is not None
 
 
-def _opened(disk: CacheDisk, name: str, ref: BlockRef) -> CacheFile | None:
-    if (found := disk.open(name)) is None:
+def _open_holding(disk: CacheDisk, name: str, ref: BlockRef) -> CacheFile | None:
+    if (opened := disk.open(name)) is None:
         return None
-    file = CacheFile(*found)
+    file = CacheFile(*opened)
     if 0 < file.size - block.hashes_bytes(ref.size) <= block.object_bytes_max(ref.size):
         return file
     os.close(file.fd)

@@ -1,11 +1,11 @@
-"""The blocks that this member owns: fetches each one once, for all who ask, and keeps it in the disk cache.
+"""Fetches each block that this member owns once, however many members request it, and keeps it in the disk cache.
 
 A missing block comes from the next member in its ranking, which owned it before this member joined, or else from the store. If
-it cannot be had, the result is None: each reader then asks the store itself, and gets its own error.
+both fail, the result is None: each reader then asks the store itself, and gets its own error.
 
-The owner verifies only the checksums of a holding (files.py), because a written block arrives before its
-digest is committed. So a holding may be forged. Its file has a name that no mount reads as an object, and every reader verifies
-it against the digest, even in the owner's own process.
+The owner verifies only the checksums of a holding (files.py), because a written block arrives before its digest is committed.
+So a holding may be forged. Its file is therefore named so that no mount mistakes it for a verified object, and every reader
+verifies it against the digest, even in the owner's own process.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _LOADS_MAX: Final = 4096  # including those that wait for memory
 _FULL_S: Final = 10.0
 #: An owner retries a failed request only briefly. Its readers wait, and they retry by themselves for the store's whole timeout.
 _RETRYING_S: Final = 1.0
-#: A request that is only slow gets much longer. If its owner gave up, all readers would send it to the store.
+#: A request that is merely slow gets much more time. If the owner gave up, all its readers would send it to the store.
 _REQUEST_S: Final = 60.0
 _WARN_EVERY_S: Final = 30.0
 
@@ -67,7 +67,10 @@ class BlockLoad:
 
 
 class OwnedBlocks:
-    """Loads the blocks that this member owns, on the event loop. `pace` limits all downloads. Do not cancel its futures."""
+    """Loads the blocks that this member owns, on the event loop.
+
+    `pace` limits the bandwidth of all downloads. Callers must not cancel the futures that the methods return.
+    """
 
     def __init__(
         self,
@@ -130,21 +133,28 @@ class OwnedBlocks:
         return load
 
     def warm(self, ref: BlockRef, place: FilePosition | None, *, is_requested: bool) -> asyncio.Future[bool]:
-        """Whether the block is on the disk in the end. `is_requested`: by a user, so it evicts whatever is necessary."""
-        is_there = self.files.prepare if is_requested else self.files.holds
+        """Load a block to the disk unless it is there already. The future's result is whether that has succeeded.
+
+        `is_requested` means that a user asked for the block, so any other block may be evicted for it.
+        """
+        is_on_disk = self.files.prepare if is_requested else self.files.holds
 
         async def warm() -> bool:
-            if await is_there(ref):
+            if await is_on_disk(ref):
                 return True
             if (load := self.loading(ref)) is None or load.is_kept.done():
                 load = self._begin(ref, partial(self._fetch, ref, place))
                 load.is_read = False
-            return await asyncio.shield(load.is_kept) and bool(await is_there(ref))
+            return await asyncio.shield(load.is_kept) and bool(await is_on_disk(ref))
 
         return self._tasks.start(warm())
 
     def expect(self, ref: BlockRef, arriving: asyncio.Future[memoryview | None]) -> BlockLoad | None:
-        """Keep a block that its writer sends. The caller has the memory for it. None: it is not wanted."""
+        """Begin to store a block that its writer is about to send. Return None if the disk is full or the block is being
+        loaded.
+
+        The caller must have reserved the memory for the block.
+        """
 
         async def receive(load: BlockLoad) -> bool:
             return await self._publish(ref, load, await self._checked(ref, await asyncio.shield(arriving)))
@@ -187,9 +197,8 @@ class OwnedBlocks:
             load.has_memory = await granted
             data = None
             if not load.is_from_store:
-                if parts := await self.files.read(
-                    BlockRequest(MemberOp.COPY, ref)
-                ):  # another load has ended since the caller looked
+                # Another load may have stored the block since the caller checked.
+                if parts := await self.files.read(BlockRequest(MemberOp.COPY, ref)):
                     load.data.set_result(parts[0])
                     return True
                 data = await self._from_next(ref, place)
@@ -204,19 +213,21 @@ class OwnedBlocks:
         return data is not None and await self.keep(ref, (data,), is_read=load.is_read)
 
     async def _from_next(self, ref: BlockRef, place: FilePosition | None) -> Buffer | None:
-        other = next((one for one in self._membership.placement.ranked(ref) if one.key != self._membership.key), None)
-        if other is None or not await self._peers.peek(other, BlockRequest(MemberOp.HOLDS, ref, place)):
+        next_member = next(
+            (member for member in self._membership.placement.ranked(ref) if member.key != self._membership.key), None
+        )
+        if next_member is None or not await self._peers.peek(next_member, BlockRequest(MemberOp.HOLDS, ref, place)):
             return None
         request = BlockRequest(MemberOp.COPY, ref, place)
         transfer = Transfer(request.answer_bytes_max)
-        await self._peers.ask(other, request, transfer, since_s=self._peers.half_spent())
+        await self._peers.ask(next_member, request, transfer, since_s=self._peers.half_spent())
         return await self._checked(ref, transfer.data if transfer.is_complete else None)
 
     async def _from_store(self, ref: BlockRef, place: FilePosition | None) -> Buffer | None:
         """Get a block from this mount's disk cache or from the store. After damage or a refused URL, try once more."""
         key, urls = self._objects.key(*ref), self._urls
-        if held := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):
-            return held  # this mount has fetched it for itself
+        if holding := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):
+            return holding  # this mount has fetched it for itself
         until_s = self._loop.time() + _RETRYING_S
         try:
             for get in self._gets:
@@ -227,8 +238,8 @@ class OwnedBlocks:
                         attempt = partial(self.requests.send, partial(get, key), ref.size)
                         data = await self.requests.retried(attempt, lambda: self._loop.time() >= until_s)
                     self.fetched_bytes += len(data)
-                    if held := await self._threads.run(self._hashed, key, data):
-                        return held
+                    if holding := await self._threads.run(self._hashed, key, data):
+                        return holding
         except ObjectArchived:
             return None  # the reader asks the store itself, and logs its file
         except ObjectStoreError as error:
@@ -238,7 +249,7 @@ class OwnedBlocks:
         return None
 
     def _hashed(self, key: str, data: Buffer | None) -> Buffer | None:
-        """The holding for an object, unless that is damaged. Blocks."""
+        """Return the object followed by its hashes, or None if it is missing or damaged. This call blocks."""
         if data is not None:
             with contextlib.suppress(BlockCorrupt):
                 block.check(data, block_id := self._objects.block(key))
@@ -246,7 +257,7 @@ class OwnedBlocks:
         return None
 
     async def _checked(self, ref: BlockRef, data: memoryview | None) -> Buffer | None:
-        """A holding from another member, unless it is damaged."""
+        """Verify the checksums of a holding from another member. Return the holding, or None if it is damaged."""
         if data is not None:
             stored, block_id = data[: -block.hashes_bytes(ref.size)], self._objects.block(self._objects.key(*ref))
             try:

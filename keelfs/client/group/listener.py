@@ -1,6 +1,7 @@
 """The port of a member: accepts connections, authenticates them, and passes their requests on.
 
-Strangers and members have separate limits on connections. At a limit, the connection that has waited longest is closed.
+Unauthenticated connections (*strangers*) and members have separate limits. At a limit, the least recently used connection is
+closed.
 """
 
 from __future__ import annotations
@@ -32,23 +33,23 @@ _ACCEPT_PAUSE_S: Final = 0.1
 
 
 def open_port(listen: Address | None, servers: Sequence[Address]) -> tuple[socket.socket, str]:
-    """A listening socket, and the IP address under which others reach it. Blocks. Raises ClientError."""
+    """Return a listening socket, and the IP address at which other members reach it. This call blocks. Raises ClientError."""
     try:
         host, port = (_route_to(servers), 0) if listen is None else (listen.host, listen.port)
-        family, _, _, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        host = _route_to(servers) if ipaddress.ip_address(where[0]).is_unspecified else str(where[0])
-        return socket.create_server(where, family=family, backlog=_STRANGERS_MAX), host
+        family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        host = _route_to(servers) if ipaddress.ip_address(address[0]).is_unspecified else str(address[0])
+        return socket.create_server(address, family=family, backlog=_STRANGERS_MAX), host
     except OSError as error:
-        why = f"cannot listen for the cache group{f' on {listen}' if listen else ''}: {error.strerror}"
-        raise ClientError(f"{why}; choose another address with --group-listen", exit_code=ExitCode.USAGE) from error
+        problem = f"cannot listen for the cache group{f' on {listen}' if listen else ''}: {error.strerror}"
+        raise ClientError(f"{problem}; choose another address with --group-listen", exit_code=ExitCode.USAGE) from error
 
 
 def _route_to(servers: Sequence[Address]) -> str:
-    """This machine's address on the way to the first server that has a route. It sends nothing. Raises OSError."""
+    """Return this machine's source address for the first server to which it has a route. Sends nothing. Raises OSError."""
     try:
-        family, kind, _, _, where = socket.getaddrinfo(servers[0].host, servers[0].port, type=socket.SOCK_DGRAM)[0]
+        family, kind, _, _, address = socket.getaddrinfo(servers[0].host, servers[0].port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
-            probe.connect(where)
+            probe.connect(address)
             return str(probe.getsockname()[0])
     except OSError:
         if len(servers) == 1:
@@ -57,7 +58,7 @@ def _route_to(servers: Sequence[Address]) -> str:
 
 
 class MemberListener:
-    """Serves `sock`, and closes it in the end."""
+    """Accepts and serves connections on `sock`, which it owns and closes."""
 
     def __init__(
         self, sock: socket.socket, membership: GroupMembership, settings: GroupSettings, answers: Responder, threads: Workers
@@ -69,7 +70,8 @@ class MemberListener:
         self._answers = answers
         self._loop = asyncio.get_running_loop()
         descriptors = descriptor_limit.raised()
-        self._strangers_max, self._members_max = min(_STRANGERS_MAX, descriptors // 8), min(_CONNECTIONS_MAX, descriptors // 4)
+        self._strangers_max = min(_STRANGERS_MAX, descriptors // 8)
+        self._members_max = min(_CONNECTIONS_MAX, descriptors // 4)
         self._strangers: dict[asyncio.Task[Any], None] = {}
         self._members: dict[asyncio.Task[Any], None] = {}  # least recently used first
         self._tasks = BackgroundTasks()
@@ -88,8 +90,12 @@ class MemberListener:
         self._loop.add_reader(self._sock.fileno(), self._accept)
 
     def _accept(self) -> None:
-        """Accept many connections in one turn of the event loop. The turns of a busy member are long: with one connection in
-        each, the last of a burst waited for its whole timeout. The limit gives each several turns before others displace it."""
+        """Accept a batch of connections.
+
+        On a busy member, each iteration of the event loop is slow. With one accept per iteration, the last connection of a
+        burst would time out. The batch is limited, so that each connection has several iterations for its handshake before
+        newer ones displace it.
+        """
         for _ in range(max(self._strangers_max // 8, 1)):
             try:
                 sock, _ = self._sock.accept()
@@ -120,7 +126,7 @@ class MemberListener:
                 channel.until_s = self._loop.time() + self._settings.deadline_s
                 await self._answers.answer(channel, key, request)
         except MemberFailed:
-            pass  # only the side that asks has something to do about it
+            pass  # the requesting side handles failures
         finally:
             self._strangers.pop(task, None)
             self._members.pop(task, None)
@@ -128,8 +134,10 @@ class MemberListener:
 
 
 def _mark_used(tasks: dict[asyncio.Task[Any], None], task: asyncio.Task[Any], limit: int) -> None:
-    """Move the task of a connection to the end. Above the limit, cancel the one that was used least recently. It would not
-    notice a shutdown of its socket while it waits for something else."""
+    """Mark the task of a connection as most recently used. Above the limit, cancel the least recently used task.
+
+    Shutting down its socket would not be enough, because the task may be waiting for something else.
+    """
     tasks.pop(task, None)
     tasks[task] = None
     if len(tasks) > limit:

@@ -27,7 +27,11 @@ _log = get_logger(__name__)
 
 
 class GroupMembership:
-    """The group's `members` by key, this one included. `key` is this process's public key; the private one stays in memory."""
+    """Tracks the members of the group.
+
+    `members` maps public keys to members, including this process. `key` is this process's public key; the private key never
+    leaves memory.
+    """
 
     def __init__(self, meta: MetaClient, settings: GroupSettings, seed: int) -> None:
         self._meta = meta
@@ -52,7 +56,7 @@ class GroupMembership:
         self.join_again()
 
     def leave(self) -> None:
-        """Stop following. The service removes the member with its stream."""
+        """Stop tracking the group. The service removes this member when its stream closes."""
         self._meta.events.group_changed.unsubscribe(self.take)
         self._meta.events.reset.unsubscribe(self._reset)
         self._joining.cancel()
@@ -60,7 +64,7 @@ class GroupMembership:
         self.has_left.set()
 
     async def find(self, key: bytes, wait_s: float) -> CacheMember | None:
-        """The member with this key. Its entry may still be on its way here."""
+        """Return the member with this key, waiting up to `wait_s` for it to appear in the list. Return None if it does not."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):  # noqa: TID251  # no operation runs this
                 while key not in self.members and not self.refusal:
@@ -68,11 +72,11 @@ class GroupMembership:
         return self.members.get(key)
 
     async def changed(self) -> None:
-        """Wait for the next list."""
+        """Wait until the list of members changes."""
         await self._changed.wait()
 
     def secret_with(self, member: CacheMember) -> bytes | None:
-        """What only this process and the member know. None if its key is not valid."""
+        """Return the X25519 secret shared with a member, or None if the member's key is invalid."""
         try:
             return self._private.exchange(X25519PublicKey.from_public_bytes(member.key))
         except ValueError:
@@ -98,10 +102,10 @@ class GroupMembership:
                     pb.Request(join_group=pb.JoinGroup(name=self._name, member=self._entry, known=self._digest))
                 )
             except FsError as error:
-                why = error.detail
-                if why != self.refusal:
-                    _log.warning("cannot join the cache group; reading from the store meanwhile", group=self._name, why=why)
-                self.refusal, self._digest = why, 0
+                reason = error.detail
+                if reason != self.refusal:
+                    _log.warning("cannot join the cache group; reading from the store meanwhile", group=self._name, why=reason)
+                self.refusal, self._digest = reason, 0
                 self._set({})
                 await asyncio.sleep(_RETRY_S)
             else:
@@ -114,7 +118,12 @@ class GroupMembership:
         members = {} if change.whole else dict(self.members)
         for key in change.left:
             members.pop(key, None)
-        members.update({one.key: CacheMember(one.key, one.host, one.port, one.weight, one.seed) for one in change.joined})
+        members.update(
+            {
+                member.key: CacheMember(member.key, member.host, member.port, member.weight, member.seed)
+                for member in change.joined
+            }
+        )
         self._digest = change.digest
         self._set(members)
         _log.info("the cache group has changed", group=self._name, members=len(members))

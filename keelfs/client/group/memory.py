@@ -13,15 +13,16 @@ from typing import Final
 
 from keelfs.client.blocks.memory import BlockMemory
 
-#: Work on a block counts as at least this, because it also takes a connection.
+#: Work on a block is charged at least this many bytes, because it also occupies a connection.
 WORK_BYTES_MIN: Final = 1 << 20
 
 
 class MemoryShare:
-    """At most `limit_bytes` of `memory`, or one buffer of any size.
+    """A budget of `limit_bytes` within `memory`. While nothing is reserved, one buffer of any size fits.
 
-    `member` is the key of the member that decides how long the buffer is needed. It gets more only while it has less than is
-    free. So a member that is frozen takes about half, and the others go on."""
+    The methods take the key of the `member` that controls how long the buffer is needed. A member gets more memory only while
+    it holds less than remains free. So a frozen member ties up about half of the budget, and the others can continue.
+    """
 
     def __init__(self, limit_bytes: int, memory: BlockMemory) -> None:
         self.limit_bytes = limit_bytes
@@ -35,23 +36,24 @@ class MemoryShare:
         return not self.used or (size <= free and self._by_member.get(member, 0) < free)
 
     def take(self, size: int, member: bytes = b"") -> None:
-        """Whether it fits or not."""
+        """Reserve `size` bytes, even if that exceeds the limit."""
         self.used += size
         self._memory.reserve(size)
-        if member and (held := self._by_member.pop(member, 0) + size):
-            self._by_member[member] = held
+        if member and (member_bytes := self._by_member.pop(member, 0) + size):
+            self._by_member[member] = member_bytes
 
     def give(self, size: int, member: bytes = b"") -> None:
+        """Release `size` bytes, and grant the waiting reservations that now fit."""
         self.take(-size, member)
-        for granted, wanted in list(self._waiting.items()):
-            if not granted.done() and self.fits(*wanted):
+        for granted, reservation in list(self._waiting.items()):
+            if not granted.done() and self.fits(*reservation):
                 del self._waiting[granted]
-                self.take(*wanted)
+                self.take(*reservation)
                 granted.set_result(True)
 
     @contextlib.contextmanager
     def reserve(self, size: int, member: bytes = b"") -> Iterator[asyncio.Future[bool]]:
-        """Reserve memory, and yield a future that is done when it is granted. The exit frees it, or ends the wait."""
+        """Reserve memory, and yield a future that is done when it is granted. On exit, release it or stop waiting for it."""
         granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self.fits(size, member):
             self.take(size, member)
@@ -66,7 +68,7 @@ class MemoryShare:
 
 
 class Overdraft:
-    """Bounds the blocks that answers keep alive outside the shares. An asker decides for how long."""
+    """Limits the number of blocks that answers keep in memory outside the shares, for as long as their requesters take."""
 
     def __init__(self, blocks_max: int) -> None:
         self.blocks_max = blocks_max
@@ -74,7 +76,7 @@ class Overdraft:
 
     @contextlib.contextmanager
     def keeping(self, block_id: int) -> Iterator[bool]:
-        """Whether an answer may keep the block that has this `id()`. Answers that share a block count once."""
+        """Yield whether an answer may keep the block that has this `id()`. Answers that share a block count once."""
         if block_id not in self._answers and len(self._answers) >= self.blocks_max:
             yield False
             return
@@ -88,14 +90,17 @@ class Overdraft:
 
 
 class GroupMemory:
-    """A member's shares of `whole`, the memory that its data path also uses. `is_owner`: it keeps blocks for others."""
+    """A member's shares of `whole`, the memory that its data path also uses.
+
+    `is_owner` is set if the member caches blocks for other members.
+    """
 
     def __init__(self, buffer_bytes: int, *, is_owner: bool) -> None:
         self.whole = BlockMemory(buffer_bytes)
         self.offers = MemoryShare(buffer_bytes // 8, self.whole)  # written blocks on their way to their owners
         self.received = MemoryShare(buffer_bytes // 16, self.whole)  # blocks that this member may still be asked to relay
         self.loading = MemoryShare(buffer_bytes // 4, self.whole)  # blocks on their way to this owner's disk
-        self.loaded = MemoryShare(buffer_bytes // 32, self.whole)  # the same, for a moment afterwards
+        self.loaded = MemoryShare(buffer_bytes // 32, self.whole)  # blocks that stay in memory briefly after loading
         self.sending = MemoryShare(buffer_bytes // 8, self.whole)  # this owner's answers
         self._shares = (self.offers, self.received, *((self.loading, self.loaded, self.sending) if is_owner else ()))
         self.limit_bytes = sum(share.limit_bytes for share in self._shares)

@@ -1,8 +1,8 @@
 """Decides how long a read waits for other members, and whether a late owner is to blame. Pure logic: no I/O.
 
 A read waits one timeout for all members together, whatever they send. But an owner may be late because the store is slow, and
-its word proves nothing. So this process trusts only its own fetches from the store:
- - While these take more than half a timeout, a read waits twice as long as the slowest, up to `deadline_s`. Otherwise all
+its own reports cannot be verified. So this process trusts only its own fetches from the store:
+ - While fetches take more than half a timeout, a read waits twice as long as the slowest, up to `deadline_s`. Otherwise all
    readers would turn to a store that is overloaded already.
  - A late owner is to blame only if the store then delivers the block clearly faster.
 
@@ -27,23 +27,28 @@ _SUSPECTS_MAX: Final = 4096
 
 
 class PeerTimeout:
-    """Decides how long to wait for members. `clock` is monotonic. `blame` is told of each owner slower than the store."""
+    """Decides how long to wait for members.
+
+    `clock` must be monotonic. `blame` is called with each owner that turns out to be slower than the store.
+    """
 
     def __init__(self, settings: GroupSettings, clock: Callable[[], float], blame: Callable[[CacheMember], None]) -> None:
         self.clock = clock
         self._settings = settings
         self._blame = blame
-        # Owners that have not delivered, and the seconds lost.
+        # For each block, the owner that failed to deliver it and the seconds spent waiting.
         self._suspects: BoundedMap[BlockRef, tuple[CacheMember, float]] = BoundedMap(_SUSPECTS_MAX)
-        self._fetching: dict[object, float] = {}  # when own fetches began, oldest first
+        self._fetching: dict[object, float] = {}  # start times of running fetches from the store, oldest first
         self._ahead: dict[BlockRef, float | None] = {}  # blocks that are read ahead, and since when a program needs them
-        self._ahead_counts: Counter[BlockRef] = Counter()  # of their fetches
-        self._slowest_s = 0.0  # of the recent ones
+        self._ahead_counts: Counter[BlockRef] = Counter()  # the number of running fetches for each block in `_ahead`
+        self._slowest_s = 0.0  # the duration of the slowest recent fetch from the store
         self._slowest_counts_until_s = -math.inf
 
     def due_s(self, since_s: float, ref: BlockRef | None = None) -> float:
-        """The time at which a read that began at `since_s` stops waiting for members. A later call may give a later time.
-        Without `ref`, read-ahead gets no more time than other reads."""
+        """Return the time at which a read that began at `since_s` stops waiting for members.
+
+        A later call may return a later time. Without `ref`, read-ahead gets no more time than other reads.
+        """
         now_s, timeout_s = self.clock(), self._settings.silence_s
         store_s = max(self._recent_s(now_s), now_s - next(iter(self._fetching.values()), now_s))
         wait_s = max(timeout_s, 2 * store_s)
@@ -55,7 +60,10 @@ class PeerTimeout:
 
     @contextlib.contextmanager
     def read_ahead(self, ref: BlockRef) -> Iterator[None]:
-        """Mark a fetch as one that no program needs yet. A stream with little memory makes several for one block."""
+        """Mark a fetch as read-ahead, which no program needs yet.
+
+        Calls for one block may overlap, because a read stream with little memory fetches a block in several parts.
+        """
         self._ahead.setdefault(ref, None)
         self._ahead_counts[ref] += 1
         try:
@@ -76,7 +84,7 @@ class PeerTimeout:
 
     @contextlib.contextmanager
     def own_fetch(self, ref: BlockRef) -> Iterator[None]:
-        """Time a fetch from the store. One that fails does not count."""
+        """Measure the duration of a fetch from the store. Failed fetches are ignored."""
         suspect, token = self._suspects.pop(ref, None), object()
         self._fetching[token] = self.clock()
         try:

@@ -1,7 +1,8 @@
 """Sends requests to other members, keeps the connections, and avoids members that have failed.
 
-A member that fails is left alone. After a pause a background task pings it, so readers never wait for it a second time while
-it is dead or frozen. The pause doubles with each failure. It is long for a slow or lying member, which would answer a ping.
+A member that fails is *avoided*: it gets no requests. After a pause a background task pings it, so readers never wait for it a
+second time while it is dead or frozen. The pause doubles with each failure. It is long for a member that is slow or sends wrong
+data, because such a member would answer a ping.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from keelfs.client.group.settings import GroupSettings
 PAUSE_S: Final = 1.0
 UNFIT_PAUSE_S: Final = 30.0
 _PAUSE_MAX_S: Final = 300.0
-_FORGIVEN_S: Final = 900.0
+_FAILURE_EXPIRY_S: Final = 900.0
 _REPORTED_MAX: Final = 3
 _REPORTED_S: Final = 15.0  # longer than the time between two reports to the leader
 _PING_PAUSE_MAX_S: Final = 10.0
@@ -43,8 +44,11 @@ _log = get_logger(__name__)
 
 
 class Peers:
-    """Connections to other members. `avoided`: the keys of members that are left alone. `shunned`: of those that are used as
-    owners only, and not as relays or for copies. No method raises MemberFailed."""
+    """The connections to other members. No method raises MemberFailed.
+
+    `avoided` has the keys of members that get no requests. `shunned` has the keys of members that are still used as owners, but
+    not as relays or for copies.
+    """
 
     def __init__(self, membership: GroupMembership, settings: GroupSettings, threads: Workers) -> None:
         self._threads = threads
@@ -54,9 +58,9 @@ class Peers:
         self._idle: dict[bytes, list[MemberChannel]] = {}  # least recently used first
         self._idle_count = 0
         self._tasks = BackgroundTasks()
-        self._failures: dict[bytes, tuple[int, float]] = {}  # how many, and when the last one was
+        self._failures: dict[bytes, tuple[int, float]] = {}  # by member: the number of failures, and the time of the last
         self.peer_timeout = PeerTimeout(
-            settings, self._loop.time, lambda one: self.blame(one, MemberUnfit("the store is faster"))
+            settings, self._loop.time, lambda member: self.blame(member, MemberUnfit("the store is faster"))
         )
         self.shunned: set[bytes] = set()
         self.avoided: dict[bytes, asyncio.Task[None]] = {}
@@ -69,8 +73,11 @@ class Peers:
         body: Sequence[Buffer] = (),
         since_s: float | None = None,
     ) -> bool | bytes:
-        """The member's answer, as from `read_answer`; False if it fails. `body`: the object of a PUT. `since_s`: by the loop's
-        clock, when the read began that waits for the answer; None for work in the background."""
+        """Send a request to a member, and return its answer as `read_answer` does, or False if the member fails.
+
+        `body` is the object of a PUT. `since_s` is the start of the read that waits for the answer, on the loop's clock, or
+        None for background work.
+        """
         if member.key in self.avoided:
             return False
         answer: bool | bytes = False
@@ -88,7 +95,7 @@ class Peers:
         return answer
 
     async def peek(self, member: CacheMember, request: BlockRequest) -> bool:
-        """Whether the member says YES at once. A late answer is not a failure: the member may only be busy."""
+        """Return whether the member promptly answers YES. A late answer is not a failure: the member may only be busy."""
         if member.key in self.avoided or member.key in self.shunned:
             return False
         try:
@@ -98,11 +105,14 @@ class Peers:
             return False
 
     def half_spent(self) -> float:
-        """A `since_s` that leaves half a timeout. An owner needs the other half for the store."""
+        """Return a `since_s` that leaves half a timeout. An owner needs the other half to fetch from the store."""
         return self._loop.time() - self._settings.silence_s / 2
 
     def shun(self, member: CacheMember) -> None:
-        """Stop using a member as a relay for a while, because it passes on blocks late or wrong. Its source may be at fault."""
+        """Stop using a member as a relay for a while, because the blocks that it relays are late or damaged.
+
+        The member is still used as an owner, because the fault may lie with its source.
+        """
         if member.key not in self.shunned:
             self.shunned.add(member.key)
             self._loop.call_later(_SHUNNED_S, self.shunned.discard, member.key)
@@ -112,16 +122,16 @@ class Peers:
         if member.key in self.avoided:
             return
         now_s = self._loop.time()
-        self._failures = {key: known for key, known in self._failures.items() if now_s - known[1] < _FORGIVEN_S}
+        self._failures = {key: failures for key, failures in self._failures.items() if now_s - failures[1] < _FAILURE_EXPIRY_S}
         count, _ = self._failures.get(member.key, (0, 0.0))
         self._failures[member.key] = (min(count + 1, 16), now_s)
         pause_s = RetryPolicy(UNFIT_PAUSE_S if isinstance(error, MemberUnfit) else PAUSE_S, _PAUSE_MAX_S).delay_s(count)
         _log.warning("avoiding a member of the cache group", host=member.host, port=member.port, why=str(error))
         self._close_idle(member.key)
-        self.avoided[member.key] = self._tasks.start(self._await_return(member, pause_s))
+        self.avoided[member.key] = self._tasks.start(self._wait_for_recovery(member, pause_s))
 
     def failing_members(self) -> str:
-        """The addresses of a few members that are avoided, or have just failed."""
+        """Return the comma-separated addresses of a few members that are avoided, or have just failed."""
         recent = [key for key, (_, at_s) in self._failures.items() if self._loop.time() - at_s < _REPORTED_S]
         members = filter(None, map(self._membership.members.get, (*self.avoided, *recent)))
         return ", ".join(sorted({f"{member.host}:{member.port}" for member in members})[:_REPORTED_MAX])
@@ -131,12 +141,14 @@ class Peers:
         self._tasks.start(self._connect_to_new())
 
     async def _connect_to_new(self) -> None:
-        known: set[CacheMember] = set()
+        previous_owners: set[CacheMember] = set()
         while True:
-            owners = {one for one in self._membership.members.values() if one.weight and one.key != self._membership.key}
-            new, known = owners - known, owners
-            if new and len(owners) <= _CONNECT_AHEAD_MAX:
-                await asyncio.gather(*map(self._answers_ping, new))
+            owners = {
+                member for member in self._membership.members.values() if member.weight and member.key != self._membership.key
+            }
+            new_owners, previous_owners = owners - previous_owners, owners
+            if new_owners and len(owners) <= _CONNECT_AHEAD_MAX:
+                await asyncio.gather(*map(self._answers_ping, new_owners))
             else:
                 await self._membership.changed()
 
@@ -152,7 +164,7 @@ class Peers:
         for key in list(self._idle):
             self._close_idle(key)
 
-    async def _await_return(self, member: CacheMember, pause_s: float) -> None:
+    async def _wait_for_recovery(self, member: CacheMember, pause_s: float) -> None:
         pings = Backoff(RetryPolicy(2 * pause_s, _PING_PAUSE_MAX_S))
         while member.key in self._membership.members:
             await asyncio.sleep(pause_s)
@@ -171,17 +183,17 @@ class Peers:
         body: Sequence[Buffer] = (),
         since_s: float | None = None,
     ) -> bool | bytes:
-        """Send a request and read the answer, on a new connection if the kept one was closed. Raises MemberFailed."""
+        """Send a request and read the answer. Reconnect if the member has closed the idle connection. Raises MemberFailed."""
         if since_s is None:
             until_s, extend = self._loop.time() + self._settings.deadline_s, None
         else:
             until_s, extend = since_s + self._settings.silence_s, partial(self._due_s, member, request, since_s)
         while True:
-            kept = self._take_idle(member.key)
-            channel = kept or MemberChannel.connect(member.host, member.port, self._threads, silence_s)
+            idle_channel = self._take_idle(member.key)
+            channel = idle_channel or MemberChannel.connect(member.host, member.port, self._threads, silence_s)
             channel.silence_s, channel.until_s, channel.extend = silence_s, until_s, extend
             try:
-                if kept is None:
+                if idle_channel is None:
                     await handshake.greet(channel, self._membership, member, is_encrypted=self._settings.is_encrypted)
                 await channel.send(request.encode())
                 answer = await protocol.read_answer(channel, into)
@@ -191,7 +203,7 @@ class Peers:
             except BaseException as error:
                 channel.close()
                 is_closed = isinstance(error, MemberFailed) and not isinstance(error, MemberSilent | MemberUnfit)
-                if kept is None or not is_closed or (into is not None and into.data):
+                if idle_channel is None or not is_closed or (into is not None and into.data):
                     raise
                 self._close_idle(member.key)
             else:
@@ -199,7 +211,10 @@ class Peers:
                 return answer
 
     def _due_s(self, member: CacheMember, request: BlockRequest, since_s: float) -> float:
-        """A request's deadline. Requests to an avoided member get no more time: each would cost the program a timeout."""
+        """Return a request's deadline.
+
+        Requests to an avoided member get no extension for read-ahead, because each of them would cost the program a timeout.
+        """
         may_wait_longer = request.op in (MemberOp.FETCH, MemberOp.DIRECT, MemberOp.RELAY) and member.key not in self.avoided
         may_wait_longer = may_wait_longer and (request.op != MemberOp.RELAY or member.key not in self.shunned)
         return self.peer_timeout.due_s(since_s, request.ref if may_wait_longer else None)

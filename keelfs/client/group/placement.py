@@ -1,7 +1,7 @@
 """Decides which member keeps a block, by rendezvous hashing with weights. Pure logic: no I/O.
 
 Each member draws a number for a block, and the lowest one wins. So all members agree without asking, and a member that joins or
-leaves takes or gives up only its own share. Blocks are hashed to slots first, so that the result can be remembered.
+leaves takes or gives up only its own share. Blocks are hashed to slots first, so that the result can be cached.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from keelfs.client.blocks.memory import BlockRef
 
-#: The owner, and the members that stand in for it.
+#: The length of a block's ranking: its owner, and the members that take over if the owner fails.
 RANKS: Final = 3
 _SLOT_BITS: Final = 16
 _MASK: Final = (1 << 64) - 1
@@ -28,7 +28,7 @@ class CacheMember(NamedTuple):
     seed: int
 
 
-def _mixed(number: int) -> int:
+def _hash64(number: int) -> int:
     """Hash a number to 64 bits, each of which depends on all 64 bits of the number."""
     number = (number ^ number >> 32) * 0xBF58476D1CE4E5B9 & _MASK
     return (number ^ number >> 32) * 0x94D049BB133111EB & _MASK
@@ -42,12 +42,12 @@ class BlockPlacement:
         self._ranked: dict[int, tuple[CacheMember, ...]] = {}
 
     def ranked(self, ref: BlockRef) -> tuple[CacheMember, ...]:
-        """Up to RANKS members for a block, its owner first."""
-        slot = _mixed(_mixed(ref.slice) + ref.number & _MASK) >> 64 - _SLOT_BITS
-        found = self._ranked.get(slot)
-        if found is None:
-            point = _mixed(slot + 1)
+        """Return up to RANKS members for a block, its owner first."""
+        slot = _hash64(_hash64(ref.slice) + ref.number & _MASK) >> 64 - _SLOT_BITS
+        ranking = self._ranked.get(slot)
+        if ranking is None:
+            point = _hash64(slot + 1)
             # Exponentially distributed, so a member's chance to draw the lowest is its share of the weights.
-            draws = [(-log((_mixed(one.seed ^ point) + 1) / 2.0**64) / one.weight, one) for one in self._keepers]
-            found = self._ranked[slot] = tuple([member for _, member in sorted(draws)[:RANKS]])
-        return found
+            draws = [(-log((_hash64(member.seed ^ point) + 1) / 2.0**64) / member.weight, member) for member in self._keepers]
+            ranking = self._ranked[slot] = tuple([member for _, member in sorted(draws)[:RANKS]])
+        return ranking

@@ -1,4 +1,4 @@
-"""What members say to each other after the handshake: one request at a time.
+"""The messages that members exchange after the handshake. A connection carries one request at a time.
 
 Objects travel exactly as they are stored, followed by their hashes (objects/block.py). Coroutines raise MemberFailed.
 """
@@ -29,21 +29,22 @@ SMALL_BYTES: Final = 256 << 10
 _STORED_MAX: Final = block.object_bytes_max(block.SEGMENT_BYTES)  # a bound for one segment
 #: Operation, slice, block, size, inode, offset, first segment, number of segments.
 REQUEST: Final = struct.Struct("<BQIIQQHH")
-#: FrameKind, bytes of all DATA frames of the answer, bytes that follow: in the same message, or else as bulk data.
+#: The FrameKind, the total size of the answer's data, and the size of the data in this frame. That data follows in the same
+#: message, or else as bulk data.
 FRAME: Final = struct.Struct("<BII")
 
 
 class MemberOp(enum.IntEnum):
     PING = 0
     FETCH = 1  # as its owner, get the block if necessary and send it, or name a relay
-    DIRECT = 2  # the same without a relay
-    FRESH = 3  # the same from the store, because your copy is damaged
+    DIRECT = 2  # like FETCH, but never name a relay
+    FRESH = 3  # like DIRECT, but fetch from the store again, because the cached copy is damaged
     RELAY = 4  # pass on the block that you are receiving
     COPY = 5  # send the block only if you have it
     HOLDS = 6
     WARM = 7  # get the block and keep it, because a user has asked for it
     EVICT = 8
-    PUT = 9  # keep this block. After YES, DATA follows, and another answer
+    PUT = 9  # keep this block; if the answer is YES, DATA frames follow and get a second answer
     PREFETCH = 10  # like WARM, but evict no block that is in use
 
 
@@ -59,7 +60,11 @@ NO, YES, WAIT = (FRAME.pack(kind, 0, 0) for kind in (FrameKind.NO, FrameKind.YES
 
 
 class BlockRequest(NamedTuple):
-    """A request to a member. With `segments`, the answer has only that many from `first` on, then trailer and hashes."""
+    """A request to a member.
+
+    If `segments` is not 0, the answer contains only that many segments, starting at `first`, followed by the trailer and the
+    hashes.
+    """
 
     op: int
     ref: BlockRef
@@ -99,7 +104,7 @@ def data_frame(total: int, length: int) -> bytes:
 
 
 def parts_for(request: BlockRequest, get: Get) -> list[Buffer]:
-    """The bytes of a holding that answer a request. Raises BlockCorrupt, and what `get` raises."""
+    """Return the parts of a holding that answer a request. Raises BlockCorrupt, and any error of `get`."""
     if not request.segments:
         return [get(0, request.answer_bytes_max)]
     size, length = request.ref.size, request.end_bytes
@@ -108,7 +113,7 @@ def parts_for(request: BlockRequest, get: Get) -> list[Buffer]:
 
 
 def getter(data: Buffer) -> Get:
-    """A function that reads ranges of a holding in memory."""
+    """Return a function that reads ranges of a holding in memory."""
     return lambda offset, length: memoryview(data)[offset:][:length]
 
 
@@ -129,10 +134,11 @@ async def send_part(channel: MemberChannel, total: int, part: Buffer) -> None:
 
 
 async def read_answer(channel: MemberChannel, into: Transfer | None) -> bool | bytes:
-    """Read one answer: whether it is YES or complete data, or the key of a relay."""
+    """Read one answer. Return True for YES or complete data (stored in `into`), False for NO, or the key of a relay."""
     likely = FRAME.size + (into.limit if into is not None and into.limit <= SHORT_BYTES else KEY_BYTES)
     while len(message := await channel.receive(FRAME.size + SHORT_BYTES, likely)) >= FRAME.size:
-        (kind, total, length), rest = FRAME.unpack_from(message), message[FRAME.size :]
+        kind, total, length = FRAME.unpack_from(message)
+        rest = message[FRAME.size :]
         if kind == FrameKind.DATA and into is not None:
             if rest and total == length == len(rest) and into.take(rest):
                 return True
@@ -146,7 +152,7 @@ async def read_answer(channel: MemberChannel, into: Transfer | None) -> bool | b
         elif kind == FrameKind.ELSEWHERE and into is not None and not into.filled and len(rest) == KEY_BYTES:
             return bytes(rest)
         elif kind == FrameKind.WAIT:
-            await asyncio.sleep(0)  # thousands may have arrived at once
+            await asyncio.sleep(0)  # yield to the event loop: thousands of WAIT frames may have arrived at once
         else:
             break
     raise MemberUnfit("it does not follow the protocol")

@@ -17,8 +17,11 @@ _RECORDS_PER_KEY: Final = 1 << 16
 
 
 class RecordCipher:
-    """Encrypts one direction of a connection. Both ends make one from the same `secret` and `purpose`, which no other direction
-    or connection may share. For one thread at a time. The methods are those of Cipher, without the number."""
+    """Encrypts one direction of a connection. Not thread-safe.
+
+    Both ends create a RecordCipher from the same `secret` and `purpose`, which no other direction or connection may share. The
+    methods match those of Cipher, but number the records automatically.
+    """
 
     __slots__ = ("_cipher", "_key", "_number")
 

@@ -1,7 +1,7 @@
 """Lets members pass on a block while they receive it, so that an owner sends only a few copies, however many members ask.
 
-The owner sends a block to FANOUT members at a time. It refers the others to those that asked earlier, FANOUT to each. So a
-thousand members form a tree of five levels, through which the bytes flow at once.
+The owner sends a block to FANOUT members at a time. It redirects further members to earlier requesters, FANOUT to each. So a
+thousand members form a tree of five levels, and the bytes stream through all levels concurrently.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group.memory import MemoryShare
 
 FANOUT: Final = 4
-#: How long a member keeps blocks for those that ask a moment later.
+#: How long a member keeps a block in memory for requests that arrive slightly later.
 LINGER_S: Final = 2.0
 _NOTHING: Final = memoryview(b"")
 
@@ -39,7 +39,7 @@ class Transfer:
         return 0 < self.filled == len(self.data)
 
     def buffer_for(self, total: int, length: int) -> memoryview | None:
-        """Where the next `length` of `total` bytes go. None if the numbers are impossible."""
+        """Return the buffer for the next `length` bytes of an answer of `total` bytes, or None if these sizes are invalid."""
         if not self.data and total <= self.limit:
             self.data = buffers.allocate(total)
         is_valid = total == len(self.data) and 0 < length <= total - self.filled
@@ -76,7 +76,7 @@ class Wave:
 
     began_s: float
     sending: int = 0  # copies that the owner sends now
-    receivers: list[bytes] = field(default_factory=list)  # their keys, in the order of arrival
+    receivers: list[bytes] = field(default_factory=list)  # the members' keys, in the order of arrival
     referred: int = 0
 
     def relay_for(self, key: bytes) -> bytes | None:
@@ -90,7 +90,9 @@ class Wave:
 
 
 class Lingering(Generic[T]):
-    """Work on blocks: what is under way, and what has just ended. The latter counts against `share`."""
+    """Tracks the running operations on blocks, and keeps finished ones for LINGER_S. Only finished ones count
+    against `share`.
+    """
 
     def __init__(self, share: MemoryShare) -> None:
         self._share = share

@@ -1,6 +1,6 @@
 """Decides whether a block may be given to other members.
 
-They have the same grant as this member. But this member may have the keys of the whole bucket, and a block may hold bytes of
+All members have the same grant. But this member may have the keys of the whole bucket, and a block may hold bytes of
 other tenants. So under a grant for a directory or for certain users, the leader must confirm that every byte may be read.
 """
 
@@ -22,29 +22,29 @@ _KNOWN_MAX: Final = 1 << 16
 
 
 class Rights:
-    """A confirmation lasts as long as a presigned URL."""
+    """Checks with the leader which blocks may be shared, and caches each confirmation for the lifetime of a presigned URL."""
 
     def __init__(self, meta: MetaClient, wait_s: float) -> None:
         self._meta = meta
         self._wait_s = wait_s
-        self._is_whole = not (meta.terms.confined or meta.terms.users)
+        self._is_unrestricted = not (meta.terms.confined or meta.terms.users)
         self._until_s: BoundedMap[tuple[int, int], float] = BoundedMap(_KNOWN_MAX)  # by slice and block
         self._requests = asyncio.Semaphore(REQUESTS_MAX // 4)
 
     def is_known(self, ref: BlockRef) -> bool:
-        """Whether the block may be given without asking."""
-        return self._is_whole or self._until_s.get(ref[:2], 0.0) > time.monotonic()
+        """Return whether the block may be shared without asking the leader."""
+        return self._is_unrestricted or self._until_s.get(ref[:2], 0.0) > time.monotonic()
 
     async def confirm(self, ref: BlockRef, place: FilePosition | None) -> bool:
-        """Ask the leader. False also if it does not answer in time."""
+        """Ask the leader whether the block may be shared. Return False if it refuses or does not answer in time."""
         if place is None or not self._meta.connected:
             return False
-        wanted = pb.CheckBlocks(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number)
+        check = pb.CheckBlocks(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number)
         try:
             async with asyncio.timeout(self._wait_s), self._requests:  # noqa: TID251  # no operation runs this
                 if self.is_known(ref):
                     return True
-                count = (await self._meta.read(pb.Request(check_blocks=wanted))).readable_blocks
+                count = (await self._meta.read(pb.Request(check_blocks=check))).readable_blocks
         except (FsError, TimeoutError):
             return False
         for number in range(ref.number, ref.number + count):

@@ -1,4 +1,4 @@
-"""The options of a member of a cache group, and what follows from them."""
+"""The options of a member of a cache group, and the settings derived from them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _SEED_FILE: Final = "group-seed"
 
 @dataclass(frozen=True, slots=True)
 class GroupSettings:
-    """A member's settings. `listen`: by default the address from which it reaches the servers; port 0 is any free one."""
+    """A member's settings.
+
+    `listen` defaults to the address from which the member reaches the servers. Port 0 selects any free port.
+    """
 
     name: str
     weight: int
@@ -28,13 +31,16 @@ class GroupSettings:
     silence_s: float  # the timeout: how long a read waits for members, unless the store is slow (peer_timeout.py)
     deadline_s: float  # the longest wait with a slow store, and for work in the background
     peek_s: float  # how long an owner waits to hear whether the next member has a block
-    is_encrypted: bool = True  # its connections
+    is_encrypted: bool = True  # whether connections between members are encrypted
 
     @classmethod
     def given(
         cls, name: str, weight: int | None, listen: str, timeout_s: float, cache_bytes: int, *, is_encrypted: bool = True
     ) -> Self | None:
-        """Validate the options; None without a name. The default weight is the cache's size in GiB. Raises ClientError."""
+        """Build the settings from command-line options, or return None if no group is named.
+
+        The default weight is the cache's size in GiB. Raises ClientError for invalid options.
+        """
         if not name:
             if weight is not None or listen:
                 raise ClientError("--group-weight and --group-listen need --cache-group", exit_code=ExitCode.USAGE)
@@ -57,8 +63,11 @@ class GroupSettings:
 
 
 def seed_of(cache_dir: Path, place: str) -> int:
-    """The number that decides which blocks a member keeps. It stays the same for a cache directory and a `place`, such as a
-    mountpoint, so that a member finds its blocks again after a restart."""
+    """Return the seed that determines which blocks a member owns.
+
+    The seed is stable for a cache directory and a `place`, such as a mountpoint, so that a member owns the same blocks after a
+    restart.
+    """
     path, token = cache_dir / _SEED_FILE, secrets.token_bytes(16)
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:  # without a cache directory any number will do
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)  # other users may be able to write the directory

@@ -7,7 +7,10 @@ from keelfs.client.group.cache_group import CacheGroup
 
 
 class GroupTier:
-    """A Tier. It times the fetches that go on to `further`, because they tell whether a late member is to blame."""
+    """A Tier that reads from the cache group, and from `further` on a miss.
+
+    It times the fetches from `further`, because they show whether a late member or a slow store caused a delay.
+    """
 
     def __init__(self, group: CacheGroup, further: Tier) -> None:
         self._group = group
@@ -18,11 +21,11 @@ class GroupTier:
         if fetch.need is None and not fetch.is_warming:
             with self._timeout.read_ahead(fetch.ref):
                 fetch.when_needed(lambda _: self._timeout.needed(fetch.ref))
-                found = await self._read(fetch)
+                data = await self._read(fetch)
         else:
-            found = await self._read(fetch)
-        if found is not None:
-            return found
+            data = await self._read(fetch)
+        if data is not None:
+            return data
         with self._timeout.own_fetch(fetch.ref):
             return await self._further.read(fetch)
 
@@ -30,7 +33,8 @@ class GroupTier:
         if not fetch.is_whole:
             payload = await self._group.read(fetch.ref, fetch.place, *fetch.span.segments)
             return None if payload is None else BlockData(fetch.span.start, payload)
-        if (found := await self._group.read_whole(fetch.ref, fetch.place)) is None:
+        if (hit := await self._group.read_whole(fetch.ref, fetch.place)) is None:
             return None
-        # A member with a weight keeps no copies of others' blocks, so that the caches add up.
-        return BlockData(0, found[1], found[0] if fetch.is_warming or not self._group.settings.weight else None)
+        stored, payload = hit
+        # A member with a weight keeps no copies of other members' blocks, so that the capacities of the caches add up.
+        return BlockData(0, payload, stored if fetch.is_warming or not self._group.settings.weight else None)

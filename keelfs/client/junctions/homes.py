@@ -1,7 +1,7 @@
 """Remembers the volume of every inode that was seen below a junction.
 
-It forgets nothing, because a program may keep an inode number for any time. Neighbouring numbers share a bitmap, so that
-100 million files take some 50 MB.
+Entries are never removed, because a program may keep an inode number indefinitely. Neighboring numbers share a bitmap, so that
+100 million files take about 50 MB.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ BITMAP_BYTES: Final = (1 << _SHIFT) // 8
 _LOW: Final = (1 << _SHIFT) - 1
 #: An inode of a snapshot is in the same volume as the live one.
 _LIVE: Final = (1 << INO_BITS) - 1
-#: A range with more homes also gets a table by inode, which is then about as large as its bitmaps.
+#: A range that spans more volumes than this also gets a lookup table by inode, which is then about as large as its bitmaps.
 _SEARCHED_MAX: Final = 32
 
 
@@ -28,7 +28,10 @@ def range_of(ino: int) -> int:
 
 
 class Homes(Generic[T]):
-    """The home of each inode; `default` for those never added. `on_add` gets what `restore` takes."""
+    """Maps each inode to its *home* volume, or to `default` if the inode was never added.
+
+    After each `add`, `on_add` is called with the arguments that `restore` needs to rebuild the changed bitmap.
+    """
 
     def __init__(self, default: T, on_add: Callable[[T, int, int], None]) -> None:
         self._on_add = on_add
@@ -37,7 +40,8 @@ class Homes(Generic[T]):
         self._tables: dict[int, list[T]] = {}
 
     def add(self, ino: int, home: T) -> None:
-        bitmaps = self._bitmaps.setdefault(number := range_of(ino), {})
+        number = range_of(ino)
+        bitmaps = self._bitmaps.setdefault(number, {})
         bitmap = bitmaps[home] = bitmaps.get(home, 0) | 1 << (ino & _LOW)
         if number in self._tables:
             self._tables[number][ino & _LOW] = home
@@ -61,6 +65,7 @@ class Homes(Generic[T]):
             table = self._tables[number] = [self._default] * (_LOW + 1)
             for home, bits in self._bitmaps[number].items():
                 while bits:
-                    table[highest := bits.bit_length() - 1] = home
+                    highest = bits.bit_length() - 1
+                    table[highest] = home
                     bits ^= 1 << highest
         return self._tables[number]

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class VolumeLog:
-    """Begins and ends the session of a volume. `is_proven`: see start_data_path."""
+    """Opens and closes the session of a volume. See `start_data_path` for the meaning of `is_proven`."""
 
     is_proven = False
     write_log: Callable[[int], WriteLog] | None = None
@@ -31,6 +31,6 @@ class VolumeLog:
         """Recover an earlier process's state, if any, as the last step before the file system serves. Raises FsError."""
 
     async def close(self) -> None:
-        """Call this also if `connect` or a later step has failed."""
+        """Close the session. Call this even if `connect` or a later step has failed."""
         if self._meta is not None:
             await self._meta.close()

@@ -3,8 +3,9 @@
 A tree is in one of two states. Until a lookup or a listing shows a junction, `_Direct` watches these two calls and opendir,
 and all others go straight to the top volume. From then on, `_Routed` takes every call.
 
-For a kernel, the lookup of a junction returns attributes with the flag JUNCTION. Drivers do not let it cache those, so it asks
-for the real ones before it checks a permission. Without a kernel, the lookup itself waits for them.
+In a mount, the lookup of a junction returns placeholder attributes with the flag JUNCTION. Drivers do not let the kernel cache
+these, so it asks for the real attributes before it checks a permission. Without a kernel, the lookup itself waits for the real
+attributes.
 """
 
 from __future__ import annotations
@@ -42,15 +43,15 @@ from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.junctions import ROOT, TARGET
 from keelfs.core.snapshots.namespace import is_live
 
-#: Turns the result of a volume's call into the caller's.
+#: Translates the result of a volume's call into the result that the caller sees.
 _Show = Callable[[AttachedVolume, Any], Any]
 
-#: The part of each call, including those that only programs without a kernel make.
+#: The part of Operations that each call belongs to, including the calls that only programs without a kernel make.
 _PARTS: Final = (
     PART_OF | dict.fromkeys(("clone", "link_over", "rmdir_marked"), "names") | {"open_own": "io", "by_name": "listings"}
 )
-#: Calls with a second inode, and its place among the arguments after the first.
-_SECOND: Final = {"link": 0, "clone": 0, "link_over": 0, "rename": 1, "copy_range": 2}
+#: For each call that takes a second inode, its index among the arguments that follow the first inode.
+_SECOND_INODE_INDEX: Final = {"link": 0, "clone": 0, "link_over": 0, "rename": 1, "copy_range": 2}
 
 _log = get_logger(__name__)
 
@@ -64,7 +65,10 @@ def _unchanged(volume: AttachedVolume, result: Any) -> Any:
 
 
 class _Names(NameOperations, Protocol):
-    """This and the next three are for programs without a kernel, which make further calls and need some to be coroutines."""
+    """NameOperations for programs without a kernel, which make additional calls and need some calls to be coroutines.
+
+    The next three protocols extend the other parts in the same way.
+    """
 
     async def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Attr: ...
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr: ...
@@ -95,7 +99,7 @@ class _Listings(ListingOperations, Protocol):
 
 
 class Junctions:
-    """Implements Operations."""
+    """Implements Operations for a tree of volumes that are joined at junctions."""
 
     names: _Names
     attributes: _Attributes
@@ -105,17 +109,17 @@ class Junctions:
 
     def __init__(self, volumes: AttachedVolumes) -> None:
         top = volumes.clients()[0]
-        first = top.operations
+        top_operations = top.operations
         self.volumes = volumes
-        self.root, self.acl = first.root, first.acl
-        self.entry_ttl_s, self.attr_ttl_s = first.entry_ttl_s, first.attr_ttl_s
-        self.check_lease = first.check_lease
+        self.root, self.acl = top_operations.root, top_operations.acl
+        self.entry_ttl_s, self.attr_ttl_s = top_operations.entry_ttl_s, top_operations.attr_ttl_s
+        self.check_lease = top_operations.check_lease
         self._top = top
         self._routed = _Routed(self, top)
         self.wrap(lambda operations: operations)
 
     def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
-        """Send the top volume's calls to a wrapper of its operations. Call this before the first one."""
+        """Send the top volume's calls through a wrapper of its operations. Call this before any operation."""
         self._top.operations = wrapper(self._top.operations)
         self.is_routing = False
         self._enter(_Direct(self._top, self._routed, self.volumes.top))
@@ -123,17 +127,17 @@ class Junctions:
             self.start_routing()
 
     def start_routing(self) -> None:
-        """Enter the routed state, for good. Every lookup of a junction calls this."""
+        """Switch to the routed state permanently. Every lookup of a junction calls this."""
         self.is_routing = True
         self._enter(self._routed)
 
     def _enter(self, state: Any) -> None:
-        """Let one object stand for all five parts. It has the calls of _PARTS."""
+        """Use `state` for all five parts of Operations. It must implement every call in _PARTS."""
         self.names = self.attributes = self.io = self.locks = self.listings = state
 
     @contextlib.asynccontextmanager
     async def using(self, ino: int) -> AsyncIterator[tuple[VolumeClient, int]]:
-        """The client of an inode's volume, which stays open meanwhile, and the inode's number there. Raises FsError."""
+        """Yield the client of an inode's volume and the inode's number there, and keep the client open. Raises FsError."""
         volume, client, ino = await self.volumes.reach(ino)
         volume.calls += 1
         try:
@@ -142,12 +146,12 @@ class Junctions:
             volume.calls -= 1
 
     def client_at(self, ino: int) -> VolumeClient:
-        """The client of an inode that is open, or was just looked up. Otherwise it may be the top's."""
-        found = self.volumes.find(ino) if self.is_routing else None
-        return self._top if found is None else found[1]
+        """Return the client of an inode that is open or was just looked up. Other inodes may get the top volume's client."""
+        route = self.volumes.find(ino) if self.is_routing else None
+        return self._top if route is None else route[1]
 
     def recall(self, ino: int, volume: str) -> None:
-        """Learn of an inode that was found in another way, such as before a fork."""
+        """Record the volume of an inode that was not looked up through this object, such as one found before a fork."""
         if (home := self.volumes.named(volume)) is not self.volumes.top:
             self.volumes.homes.add(ino, home)
             self.start_routing()
@@ -193,13 +197,17 @@ class Junctions:
         top = self.root if home is self.volumes.top else home.shown(home.root)
 
         async def sync(volume: AttachedVolume) -> None:
-            entrances = [one.junction for one in volume.way_up() if one.junction is not None and one.junction.above is home]
+            entrances = [
+                ancestor.junction
+                for ancestor in volume.way_up()
+                if ancestor.junction is not None and ancestor.junction.above is home
+            ]
             if entrances and ino in await self._routed.way_up(entrances[0].attr.ino, top):
                 client = await self.volumes.client_of(volume)
                 await result_of(client.operations.fsyncdir(client.files.root, fh))
 
-        own = result_of(self._routed.call_on_directory("fsyncdir", _unchanged, ino, fh))
-        for outcome in await asyncio.gather(own, *map(sync, unsaved), return_exceptions=True):
+        own_sync = result_of(self._routed.call_on_directory("fsyncdir", _unchanged, ino, fh))
+        for outcome in await asyncio.gather(own_sync, *map(sync, unsaved), return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
 
@@ -211,79 +219,84 @@ class Junctions:
 
 
 class _Direct:
-    """The calls of a tree that has met no junction. Those that are not defined here are the top volume's own."""
+    """The calls of a tree in which no junction has been seen. Calls not defined here go straight to the top volume."""
 
     def __init__(self, client: VolumeClient, routed: _Routed, top: AttachedVolume) -> None:
-        first = client.operations
+        operations = client.operations
         for name, part in _PARTS.items():
             if not hasattr(self, name):
-                setattr(self, name, getattr(getattr(first if name in PART_OF else client.files, part), name))
-        self._lookup, self._opendir, self._readdir = first.names.lookup, first.listings.opendir, first.listings.readdir
+                setattr(self, name, getattr(getattr(operations if name in PART_OF else client.files, part), name))
+        self._lookup, self._opendir, self._readdir = (
+            operations.names.lookup,
+            operations.listings.opendir,
+            operations.listings.readdir,
+        )
         self._routed = routed
         self._top = top
 
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
-        found = self._lookup(parent, name, caller)
-        if found is None or (type(found) is Attr and not found.inode_flags & JUNCTION):
-            return found
-        return self._routed.looked_up(found, self._top)
+        answer = self._lookup(parent, name, caller)
+        if answer is None or (type(answer) is Attr and not answer.inode_flags & JUNCTION):
+            return answer
+        return self._routed.looked_up(answer, self._top)
 
     def opendir(self, ino: int, caller: Caller) -> Any:
         self._routed.walks.note(caller.pid, self._top)
         return self._opendir(ino, caller)
 
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
-        found = self._readdir(ino, fh, cookie, plus=plus)
-        return self._routed.show_items(self._top, found) if isinstance(found, Sequence) else self._listed(found)
+        listing = self._readdir(ino, fh, cookie, plus=plus)
+        return self._routed.show_items(self._top, listing) if isinstance(listing, Sequence) else self._listed(listing)
 
-    async def _listed(self, found: Awaitable[Sequence[DirItem]]) -> Sequence[DirItem]:
-        return self._routed.show_items(self._top, await found)
+    async def _listed(self, listing: Awaitable[Sequence[DirItem]]) -> Sequence[DirItem]:
+        return self._routed.show_items(self._top, await listing)
 
 
 class _Routed:
-    """The calls of a tree with junctions. Those that are not defined here go to the volume of their first inode."""
+    """The calls of a tree with junctions. Calls not defined here go to the volume of their first inode."""
 
     def __init__(self, tree: Junctions, top: VolumeClient) -> None:
         self.volumes = tree.volumes
         self.walks = Walks()
         self._tree = tree
         self._top = top
-        self._directories: dict[int, tuple[AttachedVolume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
+        # The open directories of attached volumes, by handle.
+        self._directories: dict[int, tuple[AttachedVolume, VolumeClient, int]] = {}
         shows: dict[str, _Show] = dict.fromkeys(("mkdir", "mknod", "symlink", "getattr", "setattr"), self._show_attr)
         shows |= {"create": self._show_created, "tmpfile": self._show_created, "by_name": self._show_page}
         calls: dict[str, Any] = {name: partial(self.call, name, shows.get(name, _unchanged)) for name in _PARTS}
-        calls |= {name: partial(self._call_for_two, name) for name in _SECOND}
+        calls |= {name: partial(self._call_with_two_inodes, name) for name in _SECOND_INODE_INDEX}
         calls |= {name: partial(self._remove, name) for name in ("unlink", "rmdir")}
         for name, call in calls.items():
             if not hasattr(self, name):
                 setattr(self, name, call)
 
     def call(self, name: str, show: _Show, ino: int, *arguments: Any, **options: Any) -> Any:
-        found = self.volumes.find(ino)
-        if found is not None:
-            return self._call_at(found, name, show, *arguments, **options)
-        return self._call_later(self.volumes.reach(ino), name, show, _kept(arguments), options)
+        route = self.volumes.find(ino)
+        if route is not None:
+            return self._call_at(route, name, show, *arguments, **options)
+        return self._call_later(self.volumes.reach(ino), name, show, _copy_buffers(arguments), options)
 
     def _call_at(
-        self, at: tuple[AttachedVolume, VolumeClient, int], name: str, show: _Show, *arguments: Any, **options: Any
+        self, route: tuple[AttachedVolume, VolumeClient, int], name: str, show: _Show, *arguments: Any, **options: Any
     ) -> Any:
-        volume, client, ino = at
-        if client is not self._top:  # the driver checks the top's lease
+        volume, client, ino = route
+        if client is not self._top:  # the driver checks the top volume's lease
             volume.used_s = time.monotonic()
             if (renewal := client.files.check_lease()) is not None:
-                return self._call_later(_after(renewal, at), name, show, _kept(arguments), options)
+                return self._call_later(_after_renewal(renewal, route), name, show, _copy_buffers(arguments), options)
         result = _method(client, name)(ino, *arguments, **options)
         return self._awaited(volume, result, show) if hasattr(result, "__await__") else show(volume, result)
 
     async def _call_later(
         self,
-        at: Awaitable[tuple[AttachedVolume, VolumeClient, int]],
+        route: Awaitable[tuple[AttachedVolume, VolumeClient, int]],
         name: str,
         show: _Show,
         arguments: list[Any],
         options: Any,
     ) -> Any:
-        return await result_of(self._call_at(await at, name, show, *arguments, **options))
+        return await result_of(self._call_at(await route, name, show, *arguments, **options))
 
     async def _awaited(self, volume: AttachedVolume, result: Awaitable[Any], show: _Show) -> Any:
         volume.calls += 1
@@ -292,37 +305,40 @@ class _Routed:
         finally:
             volume.calls -= 1
 
-    async def _call_for_two(self, name: str, ino: int, *arguments: Any) -> Any:
-        rest, at = list(arguments), _SECOND[name]
-        other, _, rest[at] = await self.volumes.reach(rest[at])
-        first = await self.volumes.reach(ino)
-        if first[0] is not other:
-            if name == "rename" and (moved := await self._ino_of(ino, rest[0], rest[-1])):
-                self.volumes.set_move(moved, other)
-            raise FsError(errno.EXDEV, f"the two places are in the volumes {first[0].name!r} and {other.name!r}")
-        return await result_of(self._call_at(first, name, _unchanged, *rest))
+    async def _call_with_two_inodes(self, name: str, ino: int, *arguments: Any) -> Any:
+        rest, index = list(arguments), _SECOND_INODE_INDEX[name]
+        second_volume, _, rest[index] = await self.volumes.reach(rest[index])
+        route = await self.volumes.reach(ino)
+        if route[0] is not second_volume:
+            if name == "rename" and (moved_ino := await self._ino_of(ino, rest[0], rest[-1])):
+                self.volumes.set_move(moved_ino, second_volume)
+            raise FsError(errno.EXDEV, f"the two places are in the volumes {route[0].name!r} and {second_volume.name!r}")
+        return await result_of(self._call_at(route, name, _unchanged, *rest))
 
-    # calls that need more
+    # calls that need special handling
 
     def lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
         if name == b".." and (junction := self.volumes.junctions.get(parent)) is not None:
             return self._parent(junction)
-        found = self.call("lookup", self._show_entry, parent, name, caller)
-        return found if found is None or self.volumes.kernel is not None else self.looked_up(found)
+        answer = self.call("lookup", self._show_entry, parent, name, caller)
+        return answer if answer is None or self.volumes.kernel is not None else self.looked_up(answer)
 
     async def _parent(self, junction: Junction) -> Attr:
-        await self.volumes.client_of(junction.above)  # after a takeover, its root is unknown until then
+        await self.volumes.client_of(junction.above)  # after a takeover, a volume's root is unknown until it is open
         return await result_of(self._tree.attributes.getattr(junction.above.shown(parent_of(junction.attr)), None))
 
     async def looked_up(self, answer: Attr | Awaitable[Attr | None], volume: AttachedVolume | None = None) -> Attr | None:
-        """Await a lookup's answer and map it for callers. `volume`: whose answer it is, unless `_show_entry` has seen it."""
-        found = answer if isinstance(answer, Attr) else await answer
-        if found is None:
+        """Await the answer to a lookup, and translate it for the caller.
+
+        `volume` is the volume that answered. Omit it if the answer has already passed through `_show_entry`.
+        """
+        attr = answer if isinstance(answer, Attr) else await answer
+        if attr is None:
             return None
-        found = found if volume is None else self._show_entry(volume, found)
-        if self.volumes.kernel is None and found.ino in self.volumes.junctions:
-            return await result_of(self._tree.attributes.getattr(found.ino, None))
-        return found
+        attr = attr if volume is None else self._show_entry(volume, attr)
+        if self.volumes.kernel is None and attr.ino in self.volumes.junctions:
+            return await result_of(self._tree.attributes.getattr(attr.ino, None))
+        return attr
 
     def _remove(self, call: str, parent: int, name: bytes, caller: Caller) -> Any:
         if not self.volumes.moves:
@@ -330,40 +346,49 @@ class _Routed:
         return self._remove_after_copy(call, parent, name, caller)
 
     async def _remove_after_copy(self, call: str, parent: int, name: bytes, caller: Caller) -> None:
-        """Remove a name once its copy in another volume is durable. After EXDEV, `mv` copies a tree and then removes it, and a
-        crash could lose both. Fail if the volume of the copy has refused a change."""
+        """Remove a name once its copy in another volume is durable.
+
+        After EXDEV, `mv` copies a tree and then removes it, so a crash could otherwise lose both. Raises EIO if the volume of
+        the copy has refused a change.
+        """
         volumes, ino = self.volumes, await self._ino_of(parent, name, caller)
         if unsaved := volumes.unsaved() & {*volumes.moves.values()}:
             for target in unsaved & {*map(volumes.moves.get, (ino, *await self.way_up(parent, self._tree.root)))}:
                 meta = (await volumes.client_of(target)).meta
                 await result_of(meta.drained())
                 if meta.router is not None and meta.router.journal.has_loss:
-                    why = f"its copy in volume {target.name!r} may have been set aside; see the log, then sync the mount point"
-                    _log.error(f"a moved file is not removed: {why}")
-                    raise FsError(errno.EIO, why)
+                    reason = (
+                        f"its copy in volume {target.name!r} may have been set aside; see the log, then sync the mount point"
+                    )
+                    _log.error(f"a moved file is not removed: {reason}")
+                    raise FsError(errno.EIO, reason)
         await result_of(self.call(call, _unchanged, parent, name, caller))
         if ino in volumes.moves:
             volumes.set_move(ino, None)
 
     async def _ino_of(self, parent: int, name: bytes, caller: Caller) -> int:
-        """The inode that a name leads to; 0 if the name does not exist."""
-        found: Attr | None = await result_of(self.call("lookup", self._show_entry, parent, name, caller))
-        return 0 if found is None else found.ino
+        """Return the inode that a name resolves to, or 0 if the name does not exist."""
+        attr: Attr | None = await result_of(self.call("lookup", self._show_entry, parent, name, caller))
+        return 0 if attr is None else attr.ino
 
     async def way_up(self, ino: int, top: int) -> list[int]:
-        """A directory, and those above it up to `top`."""
-        found: dict[int, None] = {}
-        while ino and ino not in found and top not in found:
-            found[ino] = None
+        """Return a directory and its ancestors up to `top`, crossing junctions."""
+        ancestors: dict[int, None] = {}
+        while ino and ino not in ancestors and top not in ancestors:
+            ancestors[ino] = None
             if (junction := self.volumes.junctions.get(ino)) is not None:
-                await self.volumes.client_of(junction.above)  # after a takeover, its root is unknown until then
+                # After a takeover, a volume's root is unknown until it is open.
+                await self.volumes.client_of(junction.above)
                 ino = junction.above.shown(parent_of(junction.attr))
             elif ino != top:
                 ino = self.volumes.homes.of(ino).shown(parent_of(await result_of(self._tree.attributes.getattr(ino, None))))
-        return list(found)
+        return list(ancestors)
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:
-        """Read an attribute. TARGET and ROOT are answered here: commands find a path's volume by them (config/target.py)."""
+        """Read an extended attribute.
+
+        TARGET and ROOT are answered here. Commands use them to find the volume of a path (config/target.py).
+        """
         if name == TARGET and (junction := self.volumes.junctions.get(ino)) is not None:
             return self._target(junction)
         if name == ROOT:
@@ -376,7 +401,7 @@ class _Routed:
         return b"%d" % volume.root
 
     async def _target(self, junction: Junction) -> bytes:
-        if junction.volume is not None:  # also while the volume above is away
+        if junction.volume is not None:  # this works even while the parent volume is unreachable
             return junction.volume.name.encode()
         if not (target := await self.volumes.target_of(junction)):
             raise FsError(errno.ENODATA)
@@ -392,27 +417,27 @@ class _Routed:
         """Open a directory. The handle stays with its volume, even if the junction is detached."""
         if self.volumes.kernel is not None and (junction := self.volumes.junctions.get(ino)) is not None:
             await self.walks.check(caller.pid, junction.above)
-        at = await self.volumes.reach(ino)
-        self.walks.note(caller.pid, at[0])
-        opened: Opened = await result_of(self._call_at(at, "opendir", _unchanged, caller))
-        if at[1] is not self._top:
-            self._directories[opened.fh] = at
+        route = await self.volumes.reach(ino)
+        self.walks.note(caller.pid, route[0])
+        opened: Opened = await result_of(self._call_at(route, "opendir", _unchanged, caller))
+        if route[1] is not self._top:
+            self._directories[opened.fh] = route
         return opened
 
     def call_on_directory(self, name: str, show: _Show, ino: int, fh: int, *arguments: Any, **options: Any) -> Any:
-        if (at := self._directories.get(fh)) is not None:
-            return self._call_at(at, name, show, fh, *arguments, **options)
+        if (route := self._directories.get(fh)) is not None:
+            return self._call_at(route, name, show, fh, *arguments, **options)
         if fh in self._top.files.cache.handles.dirs or not self._tree.is_routing:
             return self._call_at((self.volumes.top, self._top, ino), name, show, fh, *arguments, **options)
         return self._call_later(self._inherited(ino, fh), name, show, [fh, *arguments], options)
 
     async def _inherited(self, ino: int, fh: int) -> tuple[AttachedVolume, VolumeClient, int]:
         """Restore the handle of a directory that an earlier process has opened."""
-        at = await self.volumes.reach(ino)
-        if at[1] is not self._top:
-            self._directories[fh] = at
-            at[1].files.cache.handles.dirs.setdefault(fh, DirHandle(at[2]))  # it keeps the volume open
-        return at
+        route = await self.volumes.reach(ino)
+        if route[1] is not self._top:
+            self._directories[fh] = route
+            route[1].files.cache.handles.dirs.setdefault(fh, DirHandle(route[2]))  # the handle keeps the volume open
+        return route
 
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
         return self.call_on_directory("readdir", self.show_items, ino, fh, cookie, plus=plus)
@@ -432,11 +457,11 @@ class _Routed:
         volume.root_attr = shown_at(attr, volume.junction.attr)
         return volume.root_attr
 
-    def _show_created(self, volume: AttachedVolume, made: tuple[Attr, Opened]) -> tuple[Attr, Opened]:
-        return self._show_attr(volume, made[0]), made[1]
+    def _show_created(self, volume: AttachedVolume, created: tuple[Attr, Opened]) -> tuple[Attr, Opened]:
+        return self._show_attr(volume, created[0]), created[1]
 
     def _show_entry(self, volume: AttachedVolume, attr: Any) -> Any:
-        """Map the attributes that a name leads to, if any, for callers. Learn of new and detached junctions from them."""
+        """Translate the attributes of a directory entry, if any, for the caller. Also detect new and detached junctions."""
         if attr is None:
             return None
         junction = self.volumes.junctions.get(attr.ino)
@@ -445,10 +470,11 @@ class _Routed:
                 if junction is not None:
                     self.volumes.set_junction(attr.ino, None)
                 return self._show_attr(volume, attr)
-            self.volumes.set_junction(attr.ino, junction := Junction(self._show_attr(volume, attr), volume))
+            junction = Junction(self._show_attr(volume, attr), volume)
+            self.volumes.set_junction(attr.ino, junction)
         self._tree.start_routing()
-        if (shown := junction.bound) is not None and shown.root_attr is not None:
-            return as_junction(shown.root_attr)
+        if (target := junction.bound) is not None and target.root_attr is not None:
+            return as_junction(target.root_attr)
         if self.volumes.kernel is None:
             return junction.attr
         junction.has_stand_in = True
@@ -477,17 +503,17 @@ class _Routed:
         return page and (list(self.show_items(volume, page[0])), page[1])
 
 
-def _kept(arguments: Sequence[Any]) -> list[Any]:
+def _copy_buffers(arguments: Sequence[Any]) -> list[Any]:
     """Copy the buffers among the arguments of a call that has to wait: a write's data is valid only until the call returns."""
-    return [memoryview(bytes(one)) if isinstance(one, memoryview) else one for one in arguments]
+    return [memoryview(bytes(argument)) if isinstance(argument, memoryview) else argument for argument in arguments]
 
 
-async def _after(
-    renewal: Awaitable[None], at: tuple[AttachedVolume, VolumeClient, int]
+async def _after_renewal(
+    renewal: Awaitable[None], route: tuple[AttachedVolume, VolumeClient, int]
 ) -> tuple[AttachedVolume, VolumeClient, int]:
-    at[0].calls += 1
+    route[0].calls += 1
     try:
         await renewal
     finally:
-        at[0].calls -= 1
-    return at
+        route[0].calls -= 1
+    return route

@@ -2,8 +2,8 @@
 
 Rules
  - The root of an attached volume has the inode number of its junction. So looking the junction up needs no session, and
-   never holds the parent's lock in the kernel while a volume is away. The first call about the root opens the volume.
- - A client shows a volume at one junction, because the kernel allows a directory only one name. Others give ELOOP.
+   never holds the parent's lock in the kernel while a volume is unreachable. The first call about the root opens the volume.
+ - A client shows a volume at one junction, because the kernel allows a directory only one name. Other junctions give ELOOP.
  - A volume without open files closes after IDLE_S, or when more than OPEN_MAX are open. Its next call opens it again.
    It stays open until its changes are durable, or until an fsync of its root or of the mount point has reported their loss.
 """
@@ -33,10 +33,10 @@ from keelfs.core.inode.junctions import TARGET
 
 OPEN_MAX: Final = 32
 IDLE_S: Final = 300.0
-RETRY_S: Final = 1.0  # calls get the error of a failed opening for so long
+RETRY_S: Final = 1.0  # after a volume has failed to open, calls get the same error for this long
 MOVES_MAX: Final = 4096
-_LOOK_S: Final = 5.0
-#: Not ENOENT for a missing volume: rsync and rm would take that for a file that has just been removed.
+_IDLE_CHECK_S: Final = 5.0
+#: A missing volume does not give ENOENT, which rsync and rm would mistake for a file that has just been removed.
 _ERRNO: Final[dict[int, int]] = {
     ExitCode.NO_VOLUME: errno.ENXIO,
     ExitCode.UNAVAILABLE: errno.EHOSTDOWN,
@@ -49,7 +49,7 @@ _log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class VolumeClient:
-    """The open parts of a volume. `operations`: `files`, or a wrapper of it."""
+    """The client of one open volume. `operations` is `files`, or a wrapper around it."""
 
     meta: MetaClient
     files: FileSystem
@@ -58,23 +58,28 @@ class VolumeClient:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the session is over for good. One without a grant keeps asking."""
+        """Whether the session has ended permanently. A client that was denied access has not ended: it keeps retrying."""
         return self.meta.sender.error is not None and not self.files.io.denied
 
 
 @dataclass(slots=True, eq=False)
 class Junction:
-    """A junction that the client has met. `attr`: of the directory itself. `volume`: the one it names, once that is known."""
+    """A junction that the client has seen.
+
+    `attr` describes the junction's own directory, which is in the volume `above`. `volume` is the volume that the junction
+    names, once that is known.
+    """
 
     attr: Attr
     above: AttachedVolume
     volume: AttachedVolume | None = None
-    complaint: str = ""  # the last one that was logged
-    has_stand_in: bool = False  # the kernel has got a mode without permissions, because the attached root was unknown
+    last_warning: str = ""
+    # The kernel was given a placeholder mode without permissions, because the attached root was not known yet.
+    has_stand_in: bool = False
 
     @property
     def bound(self) -> AttachedVolume | None:
-        """The junction's volume, if the client shows that here."""
+        """The junction's volume, if this is the junction at which the client shows it."""
         return self.volume if self.volume is not None and self.volume.junction is self else None
 
 
@@ -83,20 +88,20 @@ class AttachedVolume:
     name: str
     client: VolumeClient | None = None
     junction: Junction | None = None  # where it is shown
-    root: int = 0  # the real number, once it has been open
+    root: int = 0  # the root's real inode number, known once the volume has been opened
     root_attr: Attr | None = None  # as last shown
-    calls: int = 0  # under way
+    calls: int = 0  # the number of calls in progress
     used_s: float = 0.0
     may_cache: bool = True
-    opening: asyncio.Task[FsError | None] | None = None  # after a failure it stays for RETRY_S
+    opening: asyncio.Task[FsError | None] | None = None  # a failed task is kept for RETRY_S
     closing: asyncio.Task[None] | None = None
 
     def shown(self, ino: int) -> int:
-        """The number under which callers know one of its inodes."""
+        """Return the number by which callers know an inode of this volume. The root has its junction's number."""
         return self.junction.attr.ino if ino == self.root and self.junction is not None else ino
 
     def way_up(self) -> Iterator[AttachedVolume]:
-        """This volume, and those through which it is reached."""
+        """Yield this volume, and then each volume above it."""
         volume: AttachedVolume | None = self
         while volume is not None:
             yield volume
@@ -104,33 +109,36 @@ class AttachedVolume:
 
 
 class TreeLog:
-    """Learns of each change of AttachedVolumes before a caller does. It records nothing; a mount with takeover extends it."""
+    """Hooks that see each change of AttachedVolumes before any caller does.
+
+    This base class records nothing. A mount with takeover overrides it.
+    """
 
     def restore(self, volumes: AttachedVolumes) -> None:
-        """Tell them what earlier processes have seen."""
+        """Restore into `volumes` what earlier processes have recorded."""
 
     def of_volume(self, name: str) -> VolumeLog:
-        """The log of a volume that is about to be opened."""
+        """Return the log of a volume that is about to be opened."""
         return VolumeLog()
 
     def begin_serving(self, name: str) -> None:
-        """Called when the volume is open, and reaches the kernel."""
+        """Called when the volume is open and connected to the kernel's caches."""
 
     def unsaved(self) -> list[str]:
-        """The volumes that are not open, and have unsaved or lost changes of an earlier process."""
+        """Return the names of volumes that are not open, but have unsaved or lost changes of an earlier process."""
         return []
 
     def released(self, volume: AttachedVolume, ino: int, fh: int) -> None:
         """Called when the kernel has closed a file of a volume that is not open."""
 
     def junction(self, ino: int, junction: Junction | None) -> None:
-        """Record that a junction is new, or shows another volume. None: it is gone."""
+        """Record that a junction is new or shows another volume, or, with None, that it was removed."""
 
     def move(self, ino: int, target: AttachedVolume | None) -> None:
         """Record the start or the end of a move to another volume (AttachedVolumes.set_move)."""
 
     def homes(self, volume: AttachedVolume, number: int, bitmap: int) -> None:
-        """Record that an inode in this bitmap of Homes is shown, perhaps not for the first time."""
+        """Record a bitmap of Homes when one of its inodes is shown to a caller. The bitmap may be unchanged."""
 
 
 class AttachedVolumes:
@@ -141,10 +149,10 @@ class AttachedVolumes:
         self.homes = Homes(self.top, log.homes)
         self.junctions: dict[int, Junction] = {}
         self.moves: dict[int, AttachedVolume] = {}  # see `set_move`; oldest first
-        self.open: dict[AttachedVolume, VolumeClient] = {}  # without the top
+        self.open: dict[AttachedVolume, VolumeClient] = {}  # excludes the top volume
         self.ending: set[VolumeClient] = set()  # closed, but still storing their data
         self.kernel: KernelCache | None = None
-        self.has_lost = False  # written data of an attached volume
+        self.has_lost = False  # whether an attached volume has lost written data
         self._start = start
         self._is_closed = False
         self._by_name = {self.top.name: self.top}
@@ -158,8 +166,8 @@ class AttachedVolumes:
 
     @property
     def is_opening(self) -> bool:
-        """Whether calls wait for a volume. After a takeover, they do so for as long as it is away."""
-        return any(one.opening is not None and not one.opening.done() for one in self._by_name.values())
+        """Whether calls are waiting for a volume to open. After a takeover, they wait for as long as it is unreachable."""
+        return any(volume.opening is not None and not volume.opening.done() for volume in self._by_name.values())
 
     def clients(self) -> list[VolumeClient]:
         """The clients of the top volume and of the open ones."""
@@ -175,7 +183,10 @@ class AttachedVolumes:
         self.log.junction(ino, junction)
 
     def set_move(self, ino: int, target: AttachedVolume | None) -> None:
-        """Record that a program is about to copy a file or tree to another volume and then remove it. None: it is done."""
+        """Record that a program is about to copy a file or tree to the volume `target`, and then remove the original.
+
+        A `target` of None ends the move.
+        """
         self.moves.pop(ino, None)
         if target is not None:
             self.moves[ino] = target
@@ -184,16 +195,21 @@ class AttachedVolumes:
             self.set_move(next(iter(self.moves)), None)
 
     def unsaved(self) -> set[AttachedVolume]:
-        """The volumes with changes that are not durable, or with a loss that no fsync of their root has reported."""
+        """Return the volumes with changes that are not durable, or with a loss that no fsync of their root has reported."""
         clients = zip((self.top, *self.open), self.clients(), strict=True)
-        found = {volume for volume, one in clients if one.meta.router is not None and not one.meta.router.journal.is_settled}
-        return found.union(map(self.named, self.log.unsaved()))
+        unsettled = {
+            volume for volume, client in clients if client.meta.router is not None and not client.meta.router.journal.is_settled
+        }
+        return unsettled.union(map(self.named, self.log.unsaved()))
 
     def named(self, name: str) -> AttachedVolume:
         return self._by_name.setdefault(name, AttachedVolume(name))
 
     def find(self, ino: int) -> tuple[AttachedVolume, VolumeClient, int] | None:
-        """The volume of an inode, its client, and the inode's number there. None: call `reach`."""
+        """Return an inode's volume, that volume's client, and the inode's number there.
+
+        Return None if the volume is unknown or not open; use `reach` in that case.
+        """
         junction = self.junctions.get(ino)
         if junction is None:
             home = self.homes.of(ino)
@@ -205,63 +221,65 @@ class AttachedVolumes:
 
     async def reach(self, ino: int) -> tuple[AttachedVolume, VolumeClient, int]:
         """Return what `find` does, after opening the inode's volume if it is unknown or closed. Raises FsError."""
-        while (found := self.find(ino)) is None:
+        while (route := self.find(ino)) is None:
             junction = self.junctions.get(ino)
             try:
                 if junction is None:
                     await self.client_of(self.homes.of(ino))
-                elif (shown := junction.bound) is None:
+                elif (volume := junction.bound) is None:
                     await self._bind(junction)
                 else:
-                    await self.client_of(shown)
+                    await self.client_of(volume)
             except FsError as error:
-                if junction is not None and junction.complaint != (why := str(error)):
-                    junction.complaint = why
-                    _log.warning("a junction cannot be crossed", volume=junction.above.name, ino=ino, why=why)
+                if junction is not None and junction.last_warning != (reason := str(error)):
+                    junction.last_warning = reason
+                    _log.warning("a junction cannot be crossed", volume=junction.above.name, ino=ino, why=reason)
                 raise
-        return found
+        return route
 
     async def target_of(self, junction: Junction) -> str:
-        """The name of the volume that is attached there now. Empty: none."""
+        """Return the name of the volume that is currently attached at a junction, or "" if there is none."""
         client = await self.client_of(junction.above)
         with ignoring(errno.ENODATA, errno.ENOENT):
             return (await result_of(client.files.attributes.getxattr(junction.attr.ino, TARGET, Caller(0, 0, 0)))).decode()
         return ""
 
     async def _bind(self, junction: Junction) -> None:
-        """Show the junction's volume there, or forget a junction that has been detached."""
+        """Bind a junction to the volume that it names, or forget the junction if it has been detached."""
         if not (name := await self.target_of(junction)):
             if self.junctions.get(junction.attr.ino) is junction:
                 self.set_junction(junction.attr.ino, None)
             return
         volume = self.named(name)
-        other = volume.junction
-        is_taken = other not in (None, junction) and await self._is_shown(volume)
+        previous = volume.junction
+        is_taken = previous not in (None, junction) and await self._is_shown(volume)
         if is_taken or volume is self.top or volume in junction.above.way_up():
             raise FsError(errno.ELOOP, f"this client shows volume {name!r} at another place already")
-        if volume.junction is other:  # otherwise another call was faster
+        if volume.junction is previous:  # otherwise a concurrent call has bound the volume meanwhile
             volume.junction, volume.root_attr, junction.volume = junction, None, volume
-            for changed in filter(None, (other, junction)):
+            for changed in filter(None, (previous, junction)):
                 self.log.junction(changed.attr.ino, self.junctions.get(changed.attr.ino))
 
     async def _is_shown(self, volume: AttachedVolume) -> bool:
         """Whether all junctions on the way to a volume still exist."""
-        for one in list(volume.way_up()):
-            at = one.junction
-            if at is not None and (self.junctions.get(at.attr.ino) is not at or await self.target_of(at) != one.name):
+        for ancestor in list(volume.way_up()):
+            junction = ancestor.junction
+            if junction is not None and (
+                self.junctions.get(junction.attr.ino) is not junction or await self.target_of(junction) != ancestor.name
+            ):
                 return False
         return True
 
     # sessions
 
     async def client_of(self, volume: AttachedVolume) -> VolumeClient:
-        """The volume's client, which is opened if necessary. Raises FsError."""
-        if volume in self.open and self.open[volume].has_ended:  # it was destroyed, and may have been created anew
+        """Return the volume's client, opening the volume if necessary. Raises FsError."""
+        if volume in self.open and self.open[volume].has_ended:  # the volume was destroyed, and may have been recreated
             self._close(volume)
         volume.calls += 1
         try:
             while volume.client is None:
-                # In a context of its own: the client's tasks do not work for the request that opens it.
+                # Use an empty context, so that the client's tasks are not attributed to the request that opens the volume.
                 volume.opening = volume.opening or asyncio.create_task(self._open(volume), context=contextvars.Context())
                 if (error := await asyncio.shield(volume.opening)) is not None:
                     raise FsError(error.errno, error.detail)
@@ -290,38 +308,44 @@ class AttachedVolumes:
         return None
 
     def _idle(self) -> list[AttachedVolume]:
-        """The volumes that can be closed, least recently used first. One that is cut off may still have changes to send."""
-        found = [
+        """Return the volumes that can be closed, least recently used first.
+
+        Disconnected volumes are excluded, because they may still have changes to send.
+        """
+        idle = [
             volume
-            for volume, one in self.open.items()
-            if not (volume.calls or one.files.cache.files or one.files.cache.handles.dirs)
-            and (one.meta.connected or one.meta.sender.error is not None)
-            and (one.meta.router is None or one.meta.router.journal.is_settled)
+            for volume, client in self.open.items()
+            if not (volume.calls or client.files.cache.files or client.files.cache.handles.dirs)
+            and (client.meta.connected or client.meta.sender.error is not None)
+            and (client.meta.router is None or client.meta.router.journal.is_settled)
         ]
-        return sorted(found, key=lambda volume: volume.used_s)
+        return sorted(idle, key=lambda volume: volume.used_s)
 
     def _close_idle(self) -> None:
         idle = self._idle()
         while idle and time.monotonic() > idle[0].used_s + IDLE_S:
             self._close(idle.pop(0))
         while idle and len(self.open) > OPEN_MAX:
-            # The older of two random ones. Always the oldest would be the next one that a program needs if it takes turns.
-            self._close(idle.pop(min(CHANCE.sample(range(len(idle)), min(2, len(idle))))))
+            # Close the older of two random volumes. If a program cycles through the volumes, strict LRU would always close the
+            # volume that it needs next.
+            candidates = CHANCE.sample(range(len(idle)), min(2, len(idle)))
+            self._close(idle.pop(min(candidates)))
 
     async def _watch(self) -> None:
         while self.open:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_IDLE_CHECK_S)
             self._close_idle()
 
     def _close(self, volume: AttachedVolume) -> None:
-        self.ending.add(client := self.open.pop(volume))
+        client = self.open.pop(volume)
+        self.ending.add(client)
         volume.client, volume.closing = None, self._closing.start(self._end(volume, client))
 
     async def _end(self, volume: AttachedVolume, client: VolumeClient) -> None:
         assert client.close is not None
         client.files.cache.forget_all()  # without a session, nothing would invalidate what the kernel has cached
         if (kernel := client.files.cache.kernel) is not None and not self._is_closed:
-            for link in client.files.times.uses.cached:  # nor would anything count the reads of cached symbolic links
+            for link in client.files.times.uses.cached:  # reads of cached symbolic links would go unreported
                 kernel.invalidate_inode(link, data=True)
         try:
             if (cleared := client.files.cache.in_effect(())) is not None:
@@ -337,29 +361,34 @@ class AttachedVolumes:
         """Record whether a volume allows caching. The kernel has one setting, so it caches only if all volumes do."""
         if self.kernel is not None and volume.may_cache != allowed:
             volume.may_cache = allowed
-            self.kernel.allow_caching(all(one.may_cache for one in self._by_name.values()))
+            self.kernel.allow_caching(all(attached.may_cache for attached in self._by_name.values()))
 
     async def close(self) -> None:
         """Store the data of the attached volumes, and end their sessions."""
-        resumed = await asyncio.gather(*(self.client_of(self.named(one)) for one in self.log.unsaved()), return_exceptions=True)
-        self.has_lost |= any(isinstance(one, BaseException) for one in resumed)
+        resumed = await asyncio.gather(
+            *(self.client_of(self.named(name)) for name in self.log.unsaved()), return_exceptions=True
+        )
+        self.has_lost |= any(isinstance(outcome, BaseException) for outcome in resumed)
         self._is_closed = True
-        await cancel_all([*self._watching, *(one.opening for one in self._by_name.values())])
+        await cancel_all([*self._watching, *(volume.opening for volume in self._by_name.values())])
         for volume in list(self.open):
             self._close(volume)
         await self._closing.wait()
 
     async def sync(self, call: Callable[[VolumeClient], Any]) -> None:
-        """Make a call to each volume that may have unsaved changes, the top too. Raises the first error when all have ended."""
+        """Run `call` for each volume that may have unsaved changes, including the top volume.
 
-        async def of_open(client: VolumeClient) -> None:
+        Waits for all calls, and then raises the first error.
+        """
+
+        async def sync_open(client: VolumeClient) -> None:
             await result_of(call(client))
 
-        async def of_inherited(name: str) -> None:
-            await of_open(await self.client_of(self.named(name)))
+        async def sync_inherited(name: str) -> None:
+            await sync_open(await self.client_of(self.named(name)))
 
         inherited = () if self._is_closed else self.log.unsaved()
-        calls = [*map(of_open, self.clients()), *map(of_inherited, inherited), self._closing.wait()]
+        calls = [*map(sync_open, self.clients()), *map(sync_inherited, inherited), self._closing.wait()]
         for outcome in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
@@ -376,10 +405,16 @@ class VolumeKernel:
         self._volumes, self._kernel, self._volume = volumes, kernel, volume
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
-        """Invalidate an inode, except the root while its volume opens and the kernel has only the stand-in. That is not cached.
-        And the invalidation would make the kernel ignore the real attributes, and refuse a program by the stand-in's mode."""
-        volume, at = self._volume, self._volume.junction
-        if not (ino == volume.root and not data and volume.opening is not None and at is not None and at.has_stand_in):
+        """Invalidate an inode in the kernel.
+
+        The root is skipped while its volume opens and the kernel has only its placeholder attributes, which are not cached
+        anyway. An invalidation would make the kernel ignore the real attributes, and deny access based on the placeholder's
+        mode.
+        """
+        volume, junction = self._volume, self._volume.junction
+        if not (
+            ino == volume.root and not data and volume.opening is not None and junction is not None and junction.has_stand_in
+        ):
             self._kernel.invalidate_inode(volume.shown(ino), data=data, old_size=old_size)
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:

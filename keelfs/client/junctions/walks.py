@@ -18,23 +18,27 @@ from keelfs.base.errors import FsError
 from keelfs.base.rate import Pace
 from keelfs.base.workers import Workers
 
-#: The options that keep each program on one file system. rm accepts abbreviations. In rsync's, a value follows B, e, f, M or T.
+#: The options that keep each program on one file system. rm accepts abbreviations. In rsync's short options, the letters after
+#: B, e, f, M or T are a value.
 _OPTIONS: Final = {
     b"rm": re.compile(rb"\0--o"),
     b"find": re.compile(rb"\0-(xdev|mount)\0"),
     b"rsync": re.compile(rb"\0-(-one-file-system\0|[^-BefMT \0]*x)"),
 }
-#: A command line can have millions of arguments. In one piece, they would fill the memory and hold up the event loop.
+#: A command line can have millions of arguments. Reading it in one piece would fill the memory and delay the event loop.
 _PIECE_BYTES: Final = 16 << 10
 _PIECES_MAX: Final = (6 << 20) // _PIECE_BYTES  # the limit of execve(2)
-#: For all long command lines together: any user can have many of them searched again and again.
+#: A rate limit shared by all long command lines, because any user can make the mount search many of them repeatedly.
 _PACE: Final = Pace(16 << 20)
 _OPTION_BYTES_MAX: Final = 256
 _WALKS_MAX: Final = 16384
 
 
 class Walks:
-    """Remembers in which volumes each process has opened directories. One that works only below a junction may open it."""
+    """Remembers in which volumes each process has opened directories.
+
+    A process that has not visited the volume above a junction may always open the junction.
+    """
 
     def __init__(self) -> None:
         self._began_s = _uptime_s()
@@ -46,8 +50,9 @@ class Walks:
 
     async def check(self, pid: int, above: object) -> None:
         """Raise FsError (EXDEV) if the process comes from the volume above a junction, and was told to stay there."""
-        opened_s = self._opened_s.get((pid, above), self._began_s)  # it may have been there before a takeover
-        # The command line may be in a mapped file that does not answer, which must hold up only this caller.
+        # The process may have visited the volume before a takeover.
+        opened_s = self._opened_s.get((pid, above), self._began_s)
+        # The command line may be in a mapped file whose reads hang. With a dedicated thread, that blocks only this caller.
         thread = Workers("walk", 1)
         stays = thread.run(lambda: _stays(pid, started_by_s=opened_s))
         thread.close()
@@ -56,7 +61,7 @@ class Walks:
 
 
 def stays_on_one_file_system(command: BinaryIO) -> bool:
-    """Whether a command line has such an option. A file name that looks like one counts too, to be on the safe side."""
+    """Return whether a command line has one of _OPTIONS. To be safe, a file name that looks like such an option counts too."""
     text = command.read(_PIECE_BYTES)
     if (option := _OPTIONS.get(os.path.basename(text.partition(b"\0")[0]))) is None:
         return False
@@ -71,7 +76,10 @@ def stays_on_one_file_system(command: BinaryIO) -> bool:
 
 
 def _stays(pid: int, *, started_by_s: float) -> bool:
-    """Whether the process has such an option. False if it is not visible, or started later and only reuses the number."""
+    """Return whether a process was started with one of _OPTIONS.
+
+    Return False if the process is not visible, or if it started after `started_by_s` and so merely reuses the PID.
+    """
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
             if not stays_on_one_file_system(file):

@@ -1,8 +1,8 @@
 """Joins consecutive changes of the journal into one Run, which the service applies whole or not at all.
 
-A batch takes the changes that can be steps, and creates. It folds the first commit and the setattrs of a new file into the
-file's step. It has no gaps, so the order after a crash holds however the changes of several threads interleave. The journal
-keeps the single changes, for a replay.
+A batch accepts creates, and the changes that can be steps of a run. It merges the first commit and the setattrs of a new file
+into the step that creates the file. A batch never skips a change of the journal, so a crash preserves the order of changes,
+however several threads interleave them. The journal also keeps the individual changes, in case it must replay them.
 """
 
 from __future__ import annotations
@@ -16,23 +16,29 @@ from keelfs.core.entry import RUN_WORK_MAX, STEPS_MAX
 from keelfs.protocol.wire import is_step
 from keelfs.protos import meta_pb2 as pb
 
-#: Below the service's limit, so that a batch fits into one takeover record.
+#: The limit on a batch's inline data. It is below the service's limit, so that a batch fits into one takeover record.
 INLINE_MAX: Final = 960 << 10
-#: The size of the steps without their data. Long names and lists of groups reach it.
+#: The limit on the size of the steps, excluding file data. Long names and long lists of groups can reach it.
 _STEP_BYTES_MAX: Final = 64 << 10
-#: A batch is full with so many directories. The service limits the work for their paths.
+#: A batch is full at this many directories, because the service limits the work for their paths.
 _DIRECTORIES_FULL: Final = 64
-#: And with this much data. The rest is for the files that are still open.
+#: A batch is full at this much inline data, which leaves room for the files that are still open.
 _INLINE_FULL: Final = INLINE_MAX // 2
 _STEP_BYTES_FULL: Final = _STEP_BYTES_MAX * 3 // 4
-#: And with so many groups and bytes of ACLs, which are half of the work that the service allows. The rest is for further modes.
+#: A batch is full at this many groups and bytes of ACLs, which amount to half of the work that the service allows. The other
+#: half is left for further file modes.
 _WORK_FULL: Final = RUN_WORK_MAX // 4
-_SET_ID: Final = 0o6000  # their fate depends on the order of a file's changes, which a batch does not keep
+# Whether the setuid and setgid bits survive depends on the order of a file's changes, which is lost when they are merged.
+_SET_ID: Final = 0o6000
 
 
 @dataclass(slots=True)
 class _File:
-    """`attr`: after its last change. `valid`: of all its setattrs. `is_final`: a later step has moved or removed it."""
+    """A file that the batch creates.
+
+    `attr` has its attributes after its last change, and `valid` is the union of the masks of its setattrs. `is_final` is set
+    once a later step has moved or removed the file.
+    """
 
     create: pb.Request
     attr: bytes
@@ -47,8 +53,11 @@ def begins_batch(request: pb.Request, kind: str) -> bool:
 
 
 class Batch:
-    """`first`: the version of its first change. `changes`: how many it has. `files`: the new ones. `open_files`: those that
-    are not closed yet. `is_full`: it takes no more steps."""
+    """Consecutive changes of the journal that will be sent as one run.
+
+    `first` is the version of the first change, and `changes` is the number of changes. `files` has the files that the batch
+    creates, and `open_files` the subset that is not closed yet. Once `is_full` is set, the batch accepts no more steps.
+    """
 
     def __init__(self, first: int, began_s: float) -> None:
         self.first = first
@@ -67,21 +76,24 @@ class Batch:
         return ino in self.open_files and self.files[ino].commit is not None
 
     def take(self, request: pb.Request, kind: str, attr: bytes, acl_bytes: int = 0) -> bool:
-        """Add the journal's next change, after which its inode has `attr`. `acl_bytes`: the most that the ACLs of its directory
-        take. False: it does not fit."""
+        """Add the journal's next change, and return whether it fits into the batch.
+
+        `attr` has the inode's attributes after the change. `acl_bytes` is an upper bound on the size of its directory's ACLs.
+        """
         if kind == "commit_slices":
-            fits = self._commit(request.commit_slices, attr)
+            fits = self._merge_commit(request.commit_slices, attr)
         elif kind == "setattr":
-            fits = self._setattr(request.setattr, attr)
+            fits = self._merge_setattr(request.setattr, attr)
         else:
-            fits = not self.is_full and begins_batch(request, kind) and self._step(request, kind, attr, acl_bytes)
+            fits = not self.is_full and begins_batch(request, kind) and self._add_step(request, kind, attr, acl_bytes)
         if fits:
             self.changes += 1
             self._at_ns = request.at_ns
         return fits
 
-    def _step(self, request: pb.Request, kind: str, attr: bytes, acl_bytes: int) -> bool:
-        message, step_bytes = getattr(request, kind), self._step_bytes + request.ByteSize()
+    def _add_step(self, request: pb.Request, kind: str, attr: bytes, acl_bytes: int) -> bool:
+        message = getattr(request, kind)
+        step_bytes = self._step_bytes + request.ByteSize()
         if step_bytes > _STEP_BYTES_MAX or (kind == "create" and message.mode & _SET_ID):
             return False
         if kind == "create":
@@ -89,13 +101,16 @@ class Batch:
             self.open_files.add(message.ino)
         else:
             self._steps.append(request)
+            # Stop merging into the files that this step moves or removes. A change merged into their create would be applied
+            # before this step, although the program made it afterwards.
             for ino in self.files.keys() & request.expected_inodes if self.files else ():
                 self.files[ino].is_final = True
         self._step_bytes = step_bytes
         self._work += acl_bytes // 8
         if message.parent not in self._directories:
             self._directories.add(message.parent)
-            self._work += 3 * (acl_bytes + len(message.cred.groups))  # to enter it, for a file, and for a subdirectory
+            # The work counts three times: to enter the directory, to create a file, and to create a subdirectory.
+            self._work += 3 * (acl_bytes + len(message.cred.groups))
         self.is_full = (
             len(self._steps) >= STEPS_MAX
             or step_bytes >= _STEP_BYTES_FULL
@@ -104,8 +119,9 @@ class Batch:
         )
         return True
 
-    def _commit(self, commit: pb.CommitSlices, attr: bytes) -> bool:
+    def _merge_commit(self, commit: pb.CommitSlices, attr: bytes) -> bool:
         file = self.files.get(commit.ino)
+        # A CreateFile step has room for only one slice, at the start of the file.
         if file is None or file.is_final or file.commit is not None or len(commit.slices) != 1:
             return False
         piece = commit.slices[0]
@@ -113,6 +129,7 @@ class Batch:
         if piece.chunk or piece.pos or not piece.slice or inline_bytes > INLINE_MAX:
             return False
         if commit.reserved_bytes:
+            # A run names a single quota pool, so it cannot include reservations from a second pool.
             if self._reserved_bytes and commit.pool != self._pool:
                 return False
             self._pool, self._reserved_bytes = commit.pool, self._reserved_bytes + commit.reserved_bytes
@@ -120,8 +137,9 @@ class Batch:
         self.is_full |= inline_bytes >= _INLINE_FULL
         return True
 
-    def _setattr(self, change: pb.SetAttr, attr: bytes) -> bool:
+    def _merge_setattr(self, change: pb.SetAttr, attr: bytes) -> bool:
         file = self.files.get(change.ino)
+        # The step carries only the creator's credentials, so another caller's setattr would be checked as the wrong user.
         if file is None or file.is_final or change.cred != file.create.create.cred:
             return False
         if change.valid & FATTR_SIZE or change.mode & _SET_ID or change.atime_s or change.mtime_s:
@@ -130,8 +148,11 @@ class Batch:
         return True
 
     def request(self) -> pb.Request | None:
-        """Build the run, when the packs are ready. None: send the single changes, because too much data has spilled, or
-        because there is only one and it opens no file."""
+        """Build the request for the run. Call this only when the batch's packs are ready.
+
+        Return None if the changes should be sent individually: either too much data has spilled, or there is only one change
+        and it creates no file.
+        """
         if len(self._steps) == 1 and not self.files:
             return None
         request = pb.Request(at_ns=self._at_ns)
@@ -139,26 +160,27 @@ class Batch:
         run.pool, run.reserved_bytes = self._pool, self._reserved_bytes
         for step in self._steps:
             if isinstance(step, _File):
-                inline_bytes += _finish(run.steps.add(at_ns=step.create.at_ns).create_file, step)
+                inline_bytes += _fill_create_step(run.steps.add(at_ns=step.create.at_ns).create_file, step)
             else:
                 run.steps.append(step)
         return request if inline_bytes <= INLINE_MAX else None
 
 
-def _finish(new: pb.CreateFile, file: _File) -> int:
-    """Fill in the step of a new file. Returns its inline bytes."""
+def _fill_create_step(step: pb.CreateFile, file: _File) -> int:
+    """Fill in the step that creates a file, and return the size of its inline data."""
     create, attr = file.create.create, Attr(file.attr)
-    new.parent, new.name, new.ino, new.mode, new.umask = create.parent, create.name, create.ino, create.mode, create.umask
-    new.cred.CopyFrom(create.cred)
-    new.atime_ns, new.mtime_ns, new.ctime_ns = times_of(attr)
+    step.parent, step.name, step.ino, step.mode, step.umask = create.parent, create.name, create.ino, create.mode, create.umask
+    step.cred.CopyFrom(create.cred)
+    step.atime_ns, step.mtime_ns, step.ctime_ns = times_of(attr)
     if file.valid & FATTR_UID:
-        new.uid = attr.fields.uid
+        step.uid = attr.fields.uid
     if file.valid & FATTR_GID:
-        new.gid = attr.fields.gid
+        step.gid = attr.fields.gid
     if file.valid & FATTR_MODE:
-        new.chmod = attr.fields.mode & 0o7777
+        step.chmod = attr.fields.mode & 0o7777
     if file.commit is None:
         return 0
-    new.data.CopyFrom(piece := file.commit.slices[0])
-    new.spills = file.commit.spills
+    piece = file.commit.slices[0]
+    step.data.CopyFrom(piece)
+    step.spills = file.commit.spills
     return len(piece.data)

@@ -22,19 +22,23 @@ from keelfs.protos import meta_pb2 as pb
 
 #: How long a batch waits for its files to be closed.
 AGE_MAX_S: Final = 0.5
-#: How long a batch grows while files keep coming. The last file still has the rest of AGE_MAX_S.
+#: How long a batch grows while new files keep arriving. The last file has the rest of AGE_MAX_S to be closed.
 GROW_S: Final = 0.2
-#: After so many inline files in a row, new files are a *burst*. Other data ends it, and so does a batch that is sealed early.
+#: After this many inline files in a row, new files count as a *burst*. Any other commit ends the burst, and so does sealing a
+#: batch early.
 BURST_FILES: Final = 64
 
 
 class Batcher:
-    """`batch`: the one that is not sealed yet. Its changes are the last ones in the journal's queue."""
+    """Collects the journal's changes into batches.
+
+    `batch` is the batch that is not sealed yet, if any. Its changes are at the end of the journal's queue.
+    """
 
     def __init__(
         self, link: SessionLink, reached: Callable[[int], asyncio.Future[None] | None], ship: Callable[[], None]
     ) -> None:
-        """`reached`: Journal.reached. `ship` passes the journal's queue to the session, as far as it is ready."""
+        """`reached` is Journal.reached. `ship` passes the ready part of the journal's queue to the session."""
         self.batch: Batch | None = None
         self._link = link
         self._reached = reached
@@ -43,33 +47,47 @@ class Batcher:
         self._timer: asyncio.TimerHandle | None = None  # runs while there is a batch
         self._sealed: asyncio.Future[None] | None = None  # exists while creates have to wait
         self._all_closed: asyncio.Future[None] | None = None  # exists while other changes of names wait
-        self._no_waits_until_s = 0.0  # because such a change has waited in vain
-        self._late_commits: dict[int, int] = {}  # of each new file until it is closed: the last one outside its batch, or 0
+        self._no_waits_until_s = 0.0  # set when a change of names has timed out waiting for open files
+        # For each new file that is still open: the version of its last commit outside its batch, or 0.
+        self._late_commits: dict[int, int] = {}
         self._splitting_commit = 0  # the last late commit that has split other files
         self._inline_in_a_row = 0
 
     # --- before a change ---
 
     def before_create(self) -> asyncio.Future[None] | None:
-        """What a create has to wait for, so that it neither splits a file nor is split itself. None: nothing."""
+        """Return a future that a create must wait for, or None if it may proceed.
+
+        Without the wait, the create would split another file, or its own file would be split.
+        """
         if self.batch is None or (self._sealed is None and not self.batch.is_full):
             return self._reached(self._splitting_commit) if self._splitting_commit else None
+        # All waiting creates share this future. Without the shield, one cancelled caller would cancel the others.
         return asyncio.shield(self._stop_creates(self.batch))
 
     def before_name_change(self, named: list[int], *, is_step: bool = False) -> Awaitable[None] | None:
-        """The same for another change of names, which concerns these inodes. Its own thread may have the open files. So it
-        waits for WRITE_BACK_S at most, and in vain only once in AGE_MAX_S."""
+        """Return an awaitable that a change of names other than a create must wait for, or None if it may proceed.
+
+        `named` has the inodes that the change involves. The wait lets other threads close their new files. But the caller's own
+        thread may be the one that has them open, so the wait lasts at most WRITE_BACK_S, and after a timeout no change waits
+        for the next AGE_MAX_S.
+        """
         batch = self.batch
         if batch is None or not batch.open_files or not batch.open_files.isdisjoint(named):
             return None
         if (is_step and not batch.is_full) or self._loop.time() < self._no_waits_until_s:
             return None
+        # Hold back creates, or new files could keep the batch open for the whole wait.
         self._stop_creates(batch)
         self._all_closed = self._all_closed or self._loop.create_future()
         return self._seal_after(self._all_closed, batch)
 
     async def _seal_after(self, all_closed: asyncio.Future[None], batch: Batch) -> None:
-        """Seal only when the waiting change goes on, so that no create gets ahead of it."""
+        """Wait until the batch's files are closed, and then seal it.
+
+        Sealing wakes the waiting creates. It is done here, as the waiting change resumes, so that no create overtakes that
+        change.
+        """
         await asyncio.shield(all_closed)
         if batch is self.batch:
             self.seal()
@@ -92,11 +110,18 @@ class Batcher:
     def add(
         self, request: pb.Request, kind: str, attr: bytes, version: int, may_begin: bool, acl_bytes: int = 0
     ) -> Batch | None:
-        """Returns the batch that takes a change, if any. Seals the one that does not. `may_begin`: a new one."""
+        """Add a change to the current batch, or else seal that batch and, if `may_begin` is set, try a new one.
+
+        Return the batch that has the change, or None if the change must be sent by itself.
+        """
         batch = self.batch
         if batch is None or not batch.take(request, kind, attr, acl_bytes):
             if kind == "commit_slices" and (ino := request.commit_slices.ino) in self._late_commits:
+                # The file is split: its create and its data are in different requests. A crash between them would leave it
+                # incomplete, so `closing` must wait for this commit (invariant L8).
                 self._late_commits[ino] = version
+                # Sealing now splits the batch's other open files, whose commits would split the next batch in turn. To end that
+                # chain, creates wait until this commit is answered.
                 if batch is not None and batch.open_files - {ino}:
                     self._splitting_commit = version
             self.seal()
@@ -111,24 +136,32 @@ class Batcher:
         return self.batch
 
     def seal_if_grown(self) -> None:
-        """Seal the batch if it is full or GROW_S old, and its files are closed. The journal must have all its changes."""
+        """Seal the batch if it is full or GROW_S old, and its files are closed.
+
+        All of the batch's changes must be in the journal's queue already, because sealing sends them from there.
+        """
         batch = self.batch
         if batch is not None and not batch.open_files and (batch.is_full or self._loop.time() >= batch.began_s + GROW_S):
             self.seal(ends_burst=False)
             self._link.sender.flush()
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        """A program closes a file whose data is committed. Completes when a crash would leave a new file whole or absent."""
+        """Handle the close of a file whose data is committed.
+
+        Return a future that completes once a crash would leave a new file whole or absent (invariant L8), or None if that is
+        true already.
+        """
         if late_commit := self._late_commits.get(ino):
             if (answered := self._reached(late_commit)) is not None:
                 return answered
             self.released(ino)
-        elif self.batch is not None and self.batch.has_data(ino):  # a shell closes `> f` once before it writes
+        elif self.batch is not None and self.batch.has_data(ino):
+            # A file without data still counts as open, because a shell closes `> f` once before it writes.
             self.released(ino)
         return None
 
     def released(self, ino: int) -> None:
-        """Further changes of the file are those of an existing one."""
+        """Stop treating a file as new, so that its batch no longer waits for it."""
         batch = self.batch
         if self._late_commits.pop(ino, None) is None or batch is None:
             return
@@ -153,6 +186,8 @@ class Batcher:
             self._restart_timer(batch)
             return
         if batch.open_files and self._all_closed is not None:
+            # The wait has timed out, perhaps because the waiting thread itself has the files open. Suspend such waits, or each
+            # of that thread's changes would be delayed in the same way.
             self._no_waits_until_s = self._loop.time() + AGE_MAX_S
         self.seal()
         self._link.sender.flush()

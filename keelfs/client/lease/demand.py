@@ -4,8 +4,9 @@ A mount asks after a few changes in a row. A directory is contended while other 
 waits for a quiet time, which doubles with each recall. So mounts that take turns in a directory do not pass a lease back and
 forth. After a refusal, the mount asks again when it has made twice as many changes.
 
-Removals use the entries that a lease brings, so they get one sooner. A series of them is worth a directory of any size. And a
-mount that has emptied and removed a directory is probably removing a tree: it asks for the next ones at their first removal.
+Removals use the entries that come with a lease, so they qualify sooner: a series of removals justifies leasing a directory of
+any size. A mount that has emptied and removed a directory is probably removing a tree, so it requests the next directories at
+their first removal.
 """
 
 from __future__ import annotations
@@ -26,10 +27,11 @@ QUIET_S: Final = 2.0
 QUIET_MAX_S: Final = 60.0
 #: Loading this many entries costs about as much as one change at the service. A large directory needs more changes first.
 ENTRIES_PER_CHANGE: Final = 32
-#: After a removed directory, so many others are asked for at once. `rm -r` may enter several before it removes the next.
+#: After a directory is removed, this many others are requested at their first removal. `rm -r` may enter several directories
+#: before it removes the next.
 TREE_DIRECTORIES: Final = 8
 _ANY_SIZE: Final = CHANGES_MAX * ENTRIES_PER_CHANGE
-_KNOWN_MAX: Final = 20_000
+_HISTORIES_MAX: Final = 20_000
 
 
 @dataclass(slots=True)
@@ -42,16 +44,19 @@ class _History:
 
 
 class Demand:
-    """Decides which directories are worth a lease. `clock`: monotonic seconds."""
+    """Decides which directories are worth a lease. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._known: Recent[int, _History] = Recent(_KNOWN_MAX)
-        self._tree_directories = 0  # what is left of TREE_DIRECTORIES
+        self._histories: Recent[int, _History] = Recent(_HISTORIES_MAX)
+        self._tree_directories = 0  # counts down from TREE_DIRECTORIES
 
     def count(self, ino: int, *, saves_lease: bool, is_removal: bool) -> int:
-        """Count a change in a directory without a lease. Returns how many entries a lease is worth now; 0: do not ask.
-        `saves_lease`: the change also needs a directory that the mount holds and would otherwise have to return."""
+        """Count a change in a directory without a lease, and decide whether to request one.
+
+        Return the largest number of entries that is worth loading, or 0 if no lease should be requested. `saves_lease` means
+        that the change also involves a leased directory, which the mount would otherwise have to return.
+        """
         history = self._history(ino)
         if self._clock() < history.contended_until_s:
             return 0
@@ -60,23 +65,23 @@ class Demand:
         is_first = history.needed == CHANGES_MIN
         if is_first and is_removal and self._tree_directories:
             self._tree_directories -= 1
-            worth = _ANY_SIZE
+            entries_max = _ANY_SIZE
         elif history.changes >= history.needed or (is_first and saves_lease):
-            worth = _ANY_SIZE if history.removals > history.needed else history.needed * ENTRIES_PER_CHANGE
+            entries_max = _ANY_SIZE if history.removals > history.needed else history.needed * ENTRIES_PER_CHANGE
         else:
             return 0
         history.changes, history.needed = 0, min(2 * history.needed, CHANGES_MAX)
-        return worth
+        return entries_max
 
     def removed(self, ino: int) -> None:
         """Note that this mount has removed an inode. Only a directory that it has changed without a lease counts."""
-        if (history := self._known.get(ino)) is not None and history.removals:
-            self._known.drop(ino)
+        if (history := self._histories.get(ino)) is not None and history.removals:
+            self._histories.drop(ino)
             self._tree_directories = TREE_DIRECTORIES
 
     def has_changed(self, ino: int) -> bool:
         """Whether this is a directory that the mount has changed lately."""
-        return self._known.peek(ino) is not None
+        return self._histories.peek(ino) is not None
 
     def changed_elsewhere(self, ino: int) -> None:
         """Mark a directory that another mount has changed as contended."""
@@ -94,8 +99,8 @@ class Demand:
         history.changes, history.removals, history.contended_until_s = 0, 0, now_s + history.quiet_s
 
     def _history(self, ino: int) -> _History:
-        history = self._known.get(ino)
+        history = self._histories.get(ino)
         if history is None:
             history = _History(CHANGES_MIN)
-            self._known.put(ino, history)
+            self._histories.put(ino, history)
         return history

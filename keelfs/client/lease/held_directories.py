@@ -1,9 +1,11 @@
-"""The exclusive leases of a mount: takes them, and returns them when the service has all changes (docs/concepts/leases.md).
+"""Acquires a mount's exclusive leases, and returns them once the service has all changes (docs/concepts/leases.md).
 
 When an inode leaves the local state, the service answers for it again. Two things must happen first:
- - The service must have the inode's changes. So reads wait until the journal has reached `gate`. Those that cannot meet
-   a removed inode or the trash wait only for `live_gate`, so that `rm -r` does not end a run in each directory.
- - The service must know whether the file is open here. Otherwise it would delete the data of a removed file.
+
+- The service must have the inode's changes, or it would return stale data. So reads wait until the journal is answered up to
+  `gate`. Reads that cannot involve a removed inode or the trash wait only for `live_gate`, so that `rm -r` does not end a run
+  in each directory.
+- The service must know whether the file is open here. Otherwise it would delete the data of a removed file.
 """
 
 from __future__ import annotations
@@ -35,9 +37,11 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import recalls
 
 _Answer = asyncio.Future[pb.Response]
-#: A lease is returned after one to two such periods without a change. If the mount died with it, others would have to wait.
+#: A lease is returned after one to two such periods without a change. If the mount died while holding it, other mounts would
+#: have to wait for its session to expire.
 IDLE_S: Final = 5.0
-_RETURN_STEP: Final = 1024  # the directories in one frame, and about the inodes dropped in one turn of the event loop
+# The number of directories returned per frame, and roughly the number of inodes dropped per iteration of the event loop.
+_RETURN_STEP: Final = 1024
 _LISTED_TRASH_MAX: Final = 1024
 #: Loads normally begin with one entry and then double. In a rotation, that would use up the quantum.
 _ROTATION_LOAD_MIN: Final = 48
@@ -57,26 +61,34 @@ class HeldDirectories:
         self.rotation = Rotation(link)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0  # the last change of the journal that may concern an inode which has left the state
-        self.live_gate = 0  # the same, without the inodes that have left because they were removed
+        self.live_gate = 0  # like `gate`, but ignores inodes that left because they were removed
         self._listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
         self._trash_gate = 0  # the last change of the journal that may add an entry to the trash
-        self._invalidated: set[int] = set()  # those of `acquiring` in which the service has changed an entry meanwhile
-        self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
-        self._unwatched: Overtakes[int] = Overtakes()  # inodes whose watches have ended, for leases under way
+        # The directories in `acquiring` in which the service has changed an entry since the request.
+        self._invalidated: set[int] = set()
+        # Marks inodes that leave the state, so that answers in flight can be recognized as stale.
+        self.departures: Overtakes[int] = Overtakes()
+        # Marks inodes whose watches end, so that leases in flight can be recognized as stale.
+        self._unwatched: Overtakes[int] = Overtakes()
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
         self._idle_check = Alarm(self._return_idle)
-        self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
+        self._stream: object | None = object()  # identifies the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
-        self._renewals: set[_Answer] = set()  # of quota reservations, while they are unanswered
-        self._touched: dict[object, set[int]] = {}  # for each lease or load on its way: what such changes have named meanwhile
-        link.events.notification.subscribe(self._return_unwatched)  # before the caches, which may ask for inodes again
+        self._renewals: set[_Answer] = set()  # unanswered renewals of quota reservations
+        # For each lease or load in flight: the inodes named by the changes in `_remote` that have finished since it was
+        # requested.
+        self._touched: dict[object, set[int]] = {}
+        # Subscribe before the caches do. They may ask for an inode again, and must not get it from the local state.
+        link.events.notification.subscribe(self._return_unwatched)
 
-    # --- taking ---
+    # --- acquiring ---
 
     def acquire_if_worthwhile(self, ino: int, *, saves_lease: bool, is_removal: bool) -> None:
-        """Count a change in a directory that is not here, as Demand.count does, and ask for the directory if it is worth that.
-        It is in `acquiring` then, until the service has answered."""
+        """Count a change in a directory without a lease (see Demand.count), and request the lease if that is worthwhile.
+
+        The directory is then in `acquiring` until the service has answered.
+        """
         if ino == self.rotation.directory:  # a quantum is too short to load entries that no change needs
             entries_max, is_partial = 0, True
         else:
@@ -90,12 +102,15 @@ class HeldDirectories:
         try:
             if not entries_max and not await self.rotation.await_quantum():  # only a rotation asks for no entries
                 return
-            reached = self.journal.reached(self.live_gate)  # the service refuses a directory that this mount has removed
+            # The lease brings the service's records, which must include this mount's changes under earlier leases. `live_gate`
+            # is enough, because the service refuses a directory that this mount has removed.
+            reached = self.journal.reached(self.live_gate)
             if reached is not None:
                 await reached
             request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max, partial=is_partial))
             tick = self._unwatched.tick
-            self._take((await self._link.sender.send(request, change=False)).lease, self._touched[ino], tick)
+            response = await self._link.sender.send(request, change=False)
+            self._take(response.lease, self._touched[ino], tick)
         except FsError as error:
             _log.debug("no lease", directory=ino, why=str(error))
         finally:
@@ -103,7 +118,10 @@ class HeldDirectories:
             self._invalidated.discard(ino)
 
     async def fetch(self, kind: str, message: Any, named: list[int]) -> None:
-        """Ask for what the state lacks for a change of these inodes. If the service refuses, hand them over."""
+        """Fetch a directory entry or the quota headroom that a local change still needs.
+
+        If the service refuses, hand over the inodes in `named`, so that the retried change goes to the service.
+        """
         state = self.state
         try:
             if unknown := state.partial.unknown(state.store, footprint.names(kind, message)):
@@ -115,42 +133,56 @@ class HeldDirectories:
             self.hand_over(named)
 
     async def _load(self, ino: int, name: bytes) -> None:
-        """Get a name of a partial directory. Programs such as `rm` go through a directory in order, so the load brings the
-        next entries too: more of them while changes use them."""
-        known = self.state.partial
-        rest, resolved, key = known.rests[ino], known.resolved, object()
+        """Load one name of a partial directory.
+
+        Programs such as `rm` go through a directory in order, so the following entries are prefetched. Their number grows as
+        long as changes use them.
+        """
+        partials = self.state.partial
+        rest = partials.rests[ino]
+        resolved = partials.resolved
+        key = object()
         following = max(2 * rest.used - 1, _ROTATION_LOAD_MIN if ino == self.rotation.directory else 0)
-        asked = pb.LoadEntries(ino=ino, name=name, entries_max=following, list_after=rest.list_after)
-        rest.used, touched = 0, self._touched.setdefault(key, set())
+        load = pb.LoadEntries(ino=ino, name=name, entries_max=following, list_after=rest.list_after)
+        rest.used = 0
+        touched = self._touched.setdefault(key, set())
         try:
-            send = partial(self._link.sender.send, pb.Request(load_entries=asked), change=False)
-            lease = (await self.journal.after(self.live_gate, send)).lease  # removed names are resolved
+            send = partial(self._link.sender.send, pb.Request(load_entries=load), change=False)
+            # `live_gate` is enough. The service may still list names that were removed locally, but these are resolved, so
+            # `load_entries` ignores them.
+            lease = (await self.journal.after(self.live_gate, send)).lease
         finally:
             del self._touched[key]
+        # If the resolved names were forgotten meanwhile, the answer could bring back an entry that was removed locally. Discard
+        # it.
         if self.state.partial.resolved is not resolved:
             return  # the caller asks again
         added = self.state.load_entries(lease)
         resolved.add((ino, name))
         rest.used += bool(added)
-        if rest.list_after == asked.list_after:
-            known.add_to_filter(ino, lease.names)
+        # A concurrent load may have added this page of names already. The cookie must not move backward.
+        if rest.list_after == load.list_after:
+            partials.add_to_filter(ino, lease.names)
             rest.list_after = lease.list_after if lease.HasField("list_after") else None
+        # The loaded records may predate changes that this mount has sent to the service, so drop the files that those name.
         self.hand_over(added.intersection(touched.union(*self._remote.values())) - self.state.directories.keys())
         self.trim()
 
     async def _reserve(self, owners: set[int]) -> None:
-        reserved = self.state.owners  # if the last lease ends meanwhile, the answer goes to a set that nobody uses
+        # Capture the set before waiting. If the last lease ends meanwhile, the reservation ends too, and the answer must update
+        # only the discarded set.
+        reserved = self.state.owners
         assert reserved is not None
         request = pb.Request(reserve_headroom=pb.ReserveHeadroom(owners=owners))
         await self._link.sender.send(request, change=False)
         reserved.update(owners)
 
     def follow(self, answer: _Answer, kind: str, named: list[int]) -> None:
-        """Follow a change that the service decides. Its answer may bring a lease, or make one outdated."""
+        """Track a change that the service decides. Its answer may grant a lease, or make a lease outdated."""
         self._remote[answer] = named
-        answer.add_done_callback(partial(self._decided, kind, answer.get_loop().time(), self._unwatched.tick))
+        answer.add_done_callback(partial(self._on_remote_answer, kind, answer.get_loop().time(), self._unwatched.tick))
 
-    def _decided(self, kind: str, sent_s: float, tick: int, answer: _Answer) -> None:
+    def _on_remote_answer(self, kind: str, sent_s: float, tick: int, answer: _Answer) -> None:
         named = self._remote.pop(answer)
         if not answer.cancelled() and answer.exception() is None:
             response = answer.result()
@@ -158,23 +190,37 @@ class HeldDirectories:
                 self.rotation.count_remote_change(named[0], sent_s)
             if kind == "mkdir" and response.HasField("lease"):
                 self._take(response.lease, set(), tick)
-            elif kind in _MOVING:  # without the parent's lease, only the answer tells which inodes these were
+            elif kind in _MOVING:
+                # Without a lease on the parent, only the answer shows which inodes were moved or removed. If they are
+                # leased, their local records are stale now.
                 moved = [Attr(raw).ino for raw in (response.attr, response.other_attr) if raw]
                 self.hand_over(moved)
                 named = named + moved
                 if kind in REMOVALS:
                     self.demand.removed(moved[0])
+        # A lease or load in flight may have been read before this change. The change has just left `_remote`, so without this
+        # record the stale copies would be accepted.
         for touched in self._touched.values():
             touched.update(named)
 
     def _take(self, lease: pb.Lease, touched: set[int], tick: int) -> None:
-        """Load a granted lease, or give it back. `touched`: inodes that this mount may have changed since it asked for it."""
+        """Load a granted lease into the local state, or return it if it cannot be used.
+
+        `touched` has the inodes that this mount may have changed at the service since it requested the lease. `tick` is the
+        tick of `_unwatched` at the time of that request.
+        """
+        # A lease ends with the stream on which it was granted.
         if self._stream is None:
             return
+        # The records may lack any change that overlapped with the request, including changes that are still unanswered. And if
+        # the directory's watch has ended, the records would fill caches that nothing invalidates (invariant L11).
         touched = touched.union(*self._remote.values())
         is_outdated = lease.ino in touched or self._unwatched.hit(lease.ino, tick)
         if lease.in_trash:
+            # The service adds and evicts entries of the trash even under a lease (invariant L1). It may have done so since the
+            # request, or be about to, for a removal that is still in the journal.
             is_outdated |= lease.ino in self._invalidated or self.journal.reached(self._trash_gate) is not None
+        # No local changes may be made until a failed journal has been replayed.
         if is_outdated or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
@@ -184,24 +230,30 @@ class HeldDirectories:
         self._idle_check.set(IDLE_S)
         if self.state.inode(lease.ino).flags & TRASH:
             self.note_trash_listing(lease.ino)
+        # The directory's own record is current, but the records of touched files may not be.
         self.hand_over(touched - self.state.directories.keys())
         self.trim()
 
     # --- returning ---
 
     def notified(self, notification: pb.Notification) -> None:
-        """Call this after delivering the answers of the same frame."""
+        """Track contention, and handle recalls. Call this after delivering the answers of the same frame."""
         changed = notification.inval_entry.parent or notification.inval_inode.ino or notification.watch_ended.ino
         if changed:
             if notification.HasField("inval_entry") or self.demand.has_changed(changed):
                 self.demand.changed_elsewhere(changed)
             self.rotation.changed_elsewhere(changed, overlaps=bool(self._remote))
-        elif notification.HasField("recall"):  # after the answers' callbacks, which may take the lease
+        elif notification.HasField("recall"):
+            # Let the answers' callbacks run first. The same frame may grant the lease, and a recall that ran before the
+            # lease was loaded would be ignored.
             asyncio.get_running_loop().call_soon(self.recall, recalls.target_of(notification.recall))
 
     def _return_unwatched(self, notification: pb.Notification) -> None:
-        """Return an inode whose watch has ended. The local state would fill the caches again, and these outlast the lease.
-        Also return a directory of the trash that the service has changed."""
+        """Hand over an inode whose watch has ended, or a directory of the trash that the service has changed.
+
+        Otherwise the local state would refill the caches. These outlast the lease, and without a watch nothing would invalidate
+        them (invariant L11).
+        """
         if ino := notification.watch_ended.ino:
             self.hand_over((ino,))
             self._unwatched.mark(ino)
@@ -210,37 +262,50 @@ class HeldDirectories:
         elif ino in self.acquiring:
             self._invalidated.add(ino)
 
-    def recall(self, what: int) -> None:
-        """Answer the recall of a directory, a report, or everything. A directory that is not here is on its way back."""
-        if what == recalls.EVERYTHING:
+    def recall(self, target: int) -> None:
+        """Answer a recall. `target` is a directory, recalls.REPORT or recalls.EVERYTHING.
+
+        A directory that is not in the local state is being returned already.
+        """
+        if target == recalls.EVERYTHING:
             self._forget_all()
-        if what in (recalls.REPORT, recalls.EVERYTHING):
-            self._give_back(what)
+        if target in (recalls.REPORT, recalls.EVERYTHING):
+            self._give_back(target)
         else:
-            if what != self.rotation.directory:
-                self.demand.recalled(what)
-            self.hand_over((what,))
+            # Recalls are routine in a rotation, so they are no reason to back off.
+            if target != self.rotation.directory:
+                self.demand.recalled(target)
+            self.hand_over((target,))
+        # The reply waits for the journal. If a slow pack delayed it for a lease period, the leader would revoke the lease.
         self.journal.hurry()
 
     def hand_over(self, inodes: Iterable[int]) -> None:
-        """Let the service answer for these files and directories. Ignores those that are not here."""
+        """Drop these inodes from the local state, and return the leases of the directories among them.
+
+        The service answers for them from now on. Inodes that are not in the local state are ignored.
+        """
         state = self.state
         for ino in inodes:
             if ino in state.directories:
-                self._left(state.drop(ino), (ino,))
+                self._on_dropped(state.drop(ino), (ino,))
                 self._give_back(ino)
             elif ino in state.inodes:
-                self._left(state.drop(ino), ())
+                self._on_dropped(state.drop(ino), ())
 
     def removed(self, ino: int) -> None:
         """Drop an inode and its lease, when the change that removes its last name is about to enter the journal."""
         if ino not in self.state.in_trash:
             self._trash_gate = self.state.version
-            self._invalidate_trash()  # the service would do that only when it has the change
+            # The removal may add an entry to the trash. The service invalidates cached listings only once it has the change, so
+            # until then they would lack the entry.
+            self._invalidate_trash()
         self.state.drop(ino)
         self.demand.removed(ino)
         self.departures.mark(ino)
+        # Until the service has the removal, it would answer as if the inode still existed. The removal is not in the journal
+        # yet, so `journal.last` would be too low.
         self.gate = self.state.version
+        # The service may not know that the file is open, and would free its data. This frame arrives ahead of the removal.
         if self._link.session.is_open(ino):
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
 
@@ -259,8 +324,8 @@ class HeldDirectories:
         """Return every directory, without relying on the records in the local state."""
         directories = list(self.state.directories)
         self._forget_all()
-        for at in range(0, len(directories), _RETURN_STEP):
-            self._give_back(*directories[at : at + _RETURN_STEP])
+        for start in range(0, len(directories), _RETURN_STEP):
+            self._give_back(*directories[start : start + _RETURN_STEP])
 
     def _return_idle(self) -> None:
         """Return the directories that have not changed for a period, and then begin the next period."""
@@ -273,8 +338,9 @@ class HeldDirectories:
             directories.append(state.idle.pop())
             inodes += state.drop(directories[-1])
         if directories:
-            self._left(inodes, directories)
+            self._on_dropped(inodes, directories)
             self._give_back(*directories)
+            # Continue in a later iteration of the event loop, so that a large state does not stall requests.
             self._idle_check.set(0)
         elif state.directories:
             state.idle.update(state.directories)
@@ -288,54 +354,68 @@ class HeldDirectories:
             if (dropped := state.shed(ino)) is None:
                 self.hand_over((ino,))
             else:
-                self._left(dropped, ())
+                self._on_dropped(dropped, ())
         if len(state.partial.resolved) > RESOLVED_MAX:
             state.partial.forget_resolved()
+            # The service answers for the forgotten names again, so it must first have the local changes to them.
             self.gate = self.live_gate = self.journal.last
 
     def reset(self, *, connected: bool) -> None:
-        """Drop all leases when a stream ends or begins. The service recalls everything on the new one."""
+        """Drop all leases when a stream ends or begins.
+
+        The mount cannot know whether the leader has revoked them meanwhile. It sends no returns here, because the service
+        recalls everything on the new stream.
+        """
         self._stream = object() if connected else None
         self._idle_check.cancel()
         self.rotation.stop()
         self.state.clear()
+        # The journal outlives the stream. Reads must wait for it, or they would miss this mount's own changes.
         self.gate = self.live_gate = self.journal.last
 
     def _forget_all(self) -> None:
         inodes, directories = list(self.state.inodes), list(self.state.directories)
         self.state.clear()
-        self._left(inodes, directories)
+        self._on_dropped(inodes, directories)
 
-    def _left(self, inodes: Collection[int], directories: Collection[int]) -> None:
-        """Invalidate inodes that have left the local state, and tell the service which of them are open."""
+    def _on_dropped(self, inodes: Collection[int], directories: Collection[int]) -> None:
+        """Invalidate inodes that have left the local state, and report to the service which of them are open."""
+        # Reads of these inodes go to the service now. Without the gates, they could overtake the inodes' changes.
         self.gate = self.live_gate = self.journal.last
         for ino in inodes:
             self.departures.mark(ino)
+        # The service has not seen the opens under the lease. It would free an open file as soon as another mount removed it.
         opened = list(filter(self._link.session.is_open, inodes))
-        for at in range(0, len(opened), RELEASED_MAX):
-            self._link.sender.send_frame(pb.ClientFrame(opened=opened[at : at + RELEASED_MAX]))
-        for ino in (*directories, *opened):  # an answer under way may have older attributes, and must not be cached
+        for start in range(0, len(opened), RELEASED_MAX):
+            self._link.sender.send_frame(pb.ClientFrame(opened=opened[start : start + RELEASED_MAX]))
+        for ino in (*directories, *opened):  # an answer in flight may have older attributes, and must not be cached
             self.invalidate(ino)
 
     def invalidate(self, ino: int) -> None:
-        """Make the caches ask for an inode again, and distrust the answers under way."""
+        """Drop an inode from the caches, and keep answers that are in flight from being cached."""
         self._link.events.notification.emit(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
 
     def report_after(self, renewal: _Answer) -> None:
-        """Answer a recall of everything only after this renewal of quota. That answer may end a new leader's grace period, and
-        other mounts could then take the quota."""
+        """Delay the reply to a recall of everything until this renewal of a quota reservation is answered.
+
+        The reply may end a new leader's grace period, after which other mounts could take the quota.
+        """
         self._renewals.add(renewal)
         renewal.add_done_callback(self._renewals.discard)
 
-    def _give_back(self, *what: int) -> None:
-        """Return directories, a report or everything, once the service has all changes so far, and only on this stream."""
+    def _give_back(self, *targets: int) -> None:
+        """Send the return of directories, or the reply to REPORT or EVERYTHING, once all changes so far are answered.
+
+        An earlier reply would let other mounts see the directories without changes that programs here have completed.
+        """
         stream = self._stream
 
         def send_return() -> None:
-            if recalls.EVERYTHING in what and self._renewals:
+            if recalls.EVERYTHING in targets and self._renewals:
                 next(iter(self._renewals)).add_done_callback(lambda _: send_return())
             elif stream is self._stream:
-                self._link.sender.send_frame(recalls.reply(what))
+                # The reply is valid only on its own stream. On a later stream, it could return a lease that was granted again.
+                self._link.sender.send_frame(recalls.reply(targets))
 
         self.journal.when_answered(self.journal.last, send_return)
 
@@ -344,5 +424,6 @@ class HeldDirectories:
     def _applied(self, request: pb.Request, response: pb.Response) -> None:
         attr = Attr(response.attr)
         self.state.advance(version_of(attr))
-        if request.HasField("create"):  # the session has counted the open file a second time
+        # Both the local create and the service's answer have added a hold. Drop one, or the file would never be released.
+        if request.HasField("create"):
             self._link.sender.release(attr.ino)

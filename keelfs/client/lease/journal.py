@@ -7,7 +7,7 @@ pack is not stored yet cannot go to the session. It waits in a queue here, and s
 Changes of names wait in the queue too, until batcher.py seals their batch. They then go as one request.
 
 Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
-these have come back, replay.py sends them and the queue one by one.
+changes in flight have been refused, replay.py sends them and the queue one by one.
 
 A change is identified by the local version that it made, so an inode's version tells whether the service knows its state.
 
@@ -45,14 +45,18 @@ _Answer = asyncio.Future[pb.Response]
 
 #: Callers wait when this many changes have no answer. The service applies that many well within a lease period.
 CHANGES_MAX: Final = 2048
-ANY: Final = 0  # instead of an inode
+ANY: Final = 0  # used in place of an inode number: matches any inode
 
 _log = get_logger(__name__)
 
 
 class _Queued(NamedTuple):
-    """A local change with its `version`, `attr`, `name` (see Made) and `batch`. Or a *follower*: a change that the service
-    decides after that version. Only a follower has the `answer` that its caller waits for, and the caller's `id`."""
+    """A change in the journal's queue: either a local change or a follower.
+
+    A local change has its `version`, its `batch`, and `attr` and `name` as in Made. A *follower* is a change that the service
+    decides, and that must arrive after the local change `version`. Only a follower has the `answer` that its caller waits for,
+    and the caller's request `id`.
+    """
 
     request: pb.Request
     version: int
@@ -65,22 +69,25 @@ class _Queued(NamedTuple):
 
 
 class Losses:
-    """Makes fsync report changes that were set aside or lost. The next fsync of any inode does so. So does the first one of
-    each inode concerned, so that one program's fsync does not hide the loss from another."""
+    """Makes fsync report changes that were set aside or lost.
+
+    A loss fails the next fsync of any inode. It also fails the first fsync of each affected inode, so that one program's fsync
+    does not hide the loss from another.
+    """
 
     def __init__(self) -> None:
-        self.replays = 0  # how many have set changes aside
+        self.replays = 0  # the number of replays that have set changes aside
         self.on_reported: Callable[[], None] = lambda: None
         self._unreported: set[int] = set()  # inodes, and ANY
-        self._why = ""
+        self._reason = ""
 
-    def add(self, why: str, inodes: Iterable[int] = ()) -> None:
+    def add(self, reason: str, inodes: Iterable[int] = ()) -> None:
         self._unreported |= {ANY, *inodes}
-        self._why = why
+        self._reason = reason
 
-    def add_replay(self, why: str, inodes: Iterable[int]) -> None:
-        """Note a replay that has set changes aside. It fails every fsync that is waiting."""
-        self.add(why, inodes)
+    def add_replay(self, reason: str, inodes: Iterable[int]) -> None:
+        """Record a replay that has set changes aside. Every fsync that is waiting now will fail."""
+        self.add(reason, inodes)
         self.replays += 1
 
     def concern(self, ino: int) -> bool:
@@ -88,7 +95,10 @@ class Losses:
         return not self._unreported.isdisjoint((ANY, ino))
 
     def report(self, fsync: asyncio.Future[None], ino: int, replays_before: int) -> None:
-        """Complete an fsync. A loss while it has waited fails it, even if another fsync has reported that."""
+        """Complete an fsync, with EIO if it has a loss to report.
+
+        A loss that occurred while the fsync was waiting fails it, even if another fsync has reported that loss.
+        """
         if fsync.done():
             return
         if self.replays == replays_before and not self.concern(ino):
@@ -96,41 +106,49 @@ class Losses:
         else:
             self._unreported -= {ANY, ino}
             self.on_reported()
-            fsync.set_exception(FsError(errno.EIO, f"changes were set aside or lost; see the log: {self._why}"))
+            fsync.set_exception(FsError(errno.EIO, f"changes were set aside or lost; see the log: {self._reason}"))
 
 
 class Journal:
-    """The unanswered write-back changes. `last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a
-    quota."""
+    """The write-back changes that the service has not answered yet.
+
+    `last` is the version of the newest change. `cost_bytes` is an upper bound on the quota that the unanswered changes use.
+    """
 
     def __init__(
         self, link: SessionLink, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]
     ) -> None:
-        """`applied` gets each answer of the service. `failed` must end all local changes."""
+        """`applied` is called with each request that the service has applied, and its response.
+
+        `failed` is called when the service refuses a change, and must prevent further local changes.
+        """
         self._link = link
         self._sender = link.sender
         self._on_applied = applied
         self._on_failed = failed
         self._loop = asyncio.get_running_loop()
-        self._order: deque[int] = deque()  # from the oldest unanswered change on
-        self._costs: dict[int, int] = {}  # of the unanswered changes
+        self._order: deque[int] = deque()  # versions, from the oldest unanswered change on
+        self._costs: dict[int, int] = {}  # the cost in bytes of each unanswered change, by version
         self._queue: deque[_Queued] = deque()
-        self._flying = 0  # local changes that the session has
-        self._last_seq = 0  # of the newest of them
-        self._following: dict[_Answer, _Queued] = {}  # followers that were sent after them
+        self._in_flight = 0  # the number of unanswered write-back requests in the session
+        self._last_seq = 0  # the seq of the newest write-back request
+        self._following: dict[_Answer, _Queued] = {}  # followers in flight that depend on a write-back request
         self._failed: list[_Queued] = []
         self._is_stopped = False  # from a failure until the replay has emptied the queue
         self._replay: JournalReplay | None = None
         self._replaying: asyncio.Task[None] | None = None
         self._pack_ready = asyncio.Event()
-        self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
+        # The last version that belongs to an ended session, and the error with which that session ended.
+        self._ended: tuple[int, FsError | None] = (0, None)
         self._given_up: dict[int, FsError] = {}  # changes that must not be sent again, such as one that has stalled a leader
         self._aside_files: SetAsideFiles | None = None
         self._filling: FilePack | None = None  # the newest pack
-        self._filling_since = 0  # and the first change that it holds back
+        self._filling_since = 0  # the version of the first change that waits for that pack
         self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
-        self.on_set_aside: Callable[[list[pb.Request]], None] = lambda requests: None  # those of them that are not applied
-        self.on_batch: Callable[[list[pb.Request]], None] = lambda requests: None  # the session's next change replaces these
+        # Called with the requests of a replay, if some of them were set aside instead of applied.
+        self.on_set_aside: Callable[[list[pb.Request]], None] = lambda requests: None
+        # Called with the requests of a batch, just before the run that replaces them is submitted to the session.
+        self.on_batch: Callable[[list[pb.Request]], None] = lambda requests: None
         self.batcher = Batcher(link, self.reached, self._ship_queue)
         self.packer: Packer | None = None
         self.losses = Losses()
@@ -161,9 +179,9 @@ class Journal:
 
     # --- adding ---
 
-    def add(self, made: Made, kind: str, version: int, cost_bytes: int, pack: FilePack | None, acl_bytes: int) -> None:
-        """Add a change that was applied locally. `pack` has its data. `acl_bytes`: see Batch.take."""
-        request, attr, name = made
+    def add(self, local_change: Made, kind: str, version: int, cost_bytes: int, pack: FilePack | None, acl_bytes: int) -> None:
+        """Add a change that was applied locally. `pack` is the pack with its data, if any. For `acl_bytes`, see Batch.take."""
+        request, attr, name = local_change
         assert version not in self._costs, "L2"
         batch = self.batcher.add(request, kind, attr, version, not self._is_stopped, acl_bytes)
         self.last = version
@@ -171,31 +189,40 @@ class Journal:
         self._costs[version] = cost_bytes
         self.cost_bytes += cost_bytes
         change = _Queued(request, version, pack, attr, name, batch)
+        # A change may bypass the queue only if nothing is waiting. Otherwise it would overtake earlier changes (invariant L2).
         if pack is None and batch is None and not self._queue and not self._is_stopped:
             self._ship(request, [change])
             return
         if pack is not None and pack is not self._filling:
+            # A batch is sent as a whole, so the pack also holds back the batch's earlier changes. `_push` must close the pack
+            # for those too.
             self._filling, self._filling_since = pack, version if batch is None else batch.first
         self._queue.append(change)
         if batch is not None:
             self.batcher.seal_if_grown()
 
     def adopt(self, request: pb.Request, parts: list[Made], answer: _Answer | None) -> None:
-        """Add changes that another process has applied locally: one, or those of a batch. With an `answer`, the session has
-        their `request` already. Otherwise they wait for a replay."""
+        """Take over a change, or a batch of changes, that the previous worker process has applied locally.
+
+        If `answer` is given, their `request` is in the session already. Otherwise they wait for a replay.
+        """
         changes = []
-        for made in parts:
+        for part in parts:
             self.last += 1
             self._order.append(self.last)
             self._costs[self.last] = 0
-            changes.append(_Queued(made.request, self.last, attr=made.attr))
+            changes.append(_Queued(part.request, self.last, attr=part.attr))
             if answer is None:
                 self._fail(changes[-1])
         if answer is not None:
-            self._await(request, changes, answer)
+            self._track(request, changes, answer)
 
     def send(self, request: pb.Request, *, urgent: bool = True) -> _Answer:
-        """Send a change that the service decides, after all local ones so far."""
+        """Send a change that the service decides, after all local changes so far.
+
+        If `urgent` is set, a pack that holds the change back is uploaded immediately.
+        """
+        # If the batch stayed open, later local changes could join it and overtake this change.
         self.batcher.seal()
         if not self._order and not self.is_queueing:
             return self._sender.send(request, change=True)
@@ -210,70 +237,88 @@ class Journal:
         return answer
 
     def overload(self) -> int:
-        """The change whose answer callers should wait for, because the journal is too long; 0 if it is not."""
+        """Return the version whose answer callers should wait for because the journal is too long, or 0 if they need not wait.
+
+        Without this backpressure, the journal could grow too long to be written back within a lease period.
+        """
         if len(self._order) >= CHANGES_MAX or self.cost_bytes > footprint.WINDOW_BYTES // 2:
             return self._order[len(self._order) // 4]
         return self._queue[0].version if self._queue and self.packer is not None and self.packer.is_behind else 0
 
     def abandon(self, error: FsError) -> None:
-        """Set all unanswered changes aside, because the session has ended and the next one cannot use its numbers."""
+        """Set all unanswered changes aside, because their session has ended.
+
+        A new session cannot use the old session's inode and slice numbers, nor tell which changes were applied.
+        """
         self._ended = (self.last, error)
         if self.packer is not None:
             self.packer.clear()
         self._refuse_waiting(error, lambda request: True)
+        # A running replay may be waiting for one of the packs that were just abandoned.
         self._pack_ready.set()
+        # If no change is in flight, no failure would start the replay that sets the queued changes aside.
         if self._queue and not self._is_stopped:
             self._fail(self._queue.popleft())
             self._replay_if_due()
 
     def fail_locks(self, error: FsError) -> None:
-        """Fail the waiting requests about locks, because the session has lost its locks."""
+        """Fail the queued lock requests, because the session has lost its locks."""
         self._refuse_waiting(error, lambda request: request.WhichOneof("op") in OF_LOCKS)
 
-    def _refuse_waiting(self, error: FsError, is_meant: Callable[[pb.Request], bool]) -> None:
-        for one in (*self._failed, *self._queue):
-            if one.answer is not None and is_meant(one.request):
-                one.request.Clear()
-                if not one.answer.done():
-                    one.answer.set_exception(error)
+    def _refuse_waiting(self, error: FsError, matches: Callable[[pb.Request], bool]) -> None:
+        for change in (*self._failed, *self._queue):
+            if change.answer is not None and matches(change.request):
+                # The follower stays in the queue. Clearing it keeps `_pass_on` from sending a change whose caller got an error.
+                change.request.Clear()
+                if not change.answer.done():
+                    change.answer.set_exception(error)
 
     # --- shipping ---
 
     def _ship(self, request: pb.Request, changes: list[_Queued]) -> None:
-        """Give the session a request that stands for these local changes."""
-        request.after = self._last_seq if self._flying else 0
-        self._await(request, changes, self._sender.write_back(request))
+        """Submit the request that carries these local changes to the session."""
+        # Chain the request to its predecessor. Otherwise the service could refuse a write, and still apply the rename that
+        # publishes the file.
+        request.after = self._last_seq if self._in_flight else 0
+        self._track(request, changes, self._sender.write_back(request))
 
-    def _await(self, request: pb.Request, changes: list[_Queued], answer: _Answer) -> None:
-        self._flying, self._last_seq = self._flying + 1, request.seq
-        answer.add_done_callback(partial(self._answered, request, changes))
+    def _track(self, request: pb.Request, changes: list[_Queued], answer: _Answer) -> None:
+        self._in_flight, self._last_seq = self._in_flight + 1, request.seq
+        answer.add_done_callback(partial(self._on_answer, request, changes))
 
     def _ship_together(self, batch: Batch | None, changes: list[_Queued]) -> None:
-        """Send changes as one request if possible. A new grant may allow no batches, and spilled data may be too much."""
+        """Send changes as one run if possible, and otherwise individually.
+
+        A run is not possible if the grant has changed and no longer allows it, or if too much data has spilled.
+        """
         request = batch.request() if batch is not None and self._link.attachment.terms.read_write else None
         if batch is None or request is None:
             for change in changes:
                 self._ship(change.request, [change])
         else:
-            # Unlike a create, a batch opens nothing. If the lease is revoked, the service must still keep the open files.
+            # Unlike a create, a run opens no files at the service. Report the open files, so that the service keeps them even
+            # if the lease is revoked and another mount removes them.
             if opened := list(filter(self._link.session.is_open, batch.files)):
                 self._sender.send_frame(pb.ClientFrame(opened=opened))
             self.on_batch([change.request for change in changes])
             self._ship(request, changes)
 
     def _pass_on(self, change: _Queued, answer: _Answer) -> None:
-        """Give the session a follower, unless it builds on a change that was set aside."""
+        """Submit a follower to the session, or fail it if it depends on a change that was set aside."""
         request = change.request
-        if request.WhichOneof("op") is None:  # refused while it waited
+        if request.WhichOneof("op") is None:  # cleared by `_refuse_waiting`
             return
         if self._replay is not None and self._replay.forbids(request):
             if not answer.done():
                 answer.set_exception(Refusal(errno.EIO, f"an earlier change was set aside: {self._replay.why}"))
             return
-        request.id, request.after = change.id, self._last_seq if self._flying else 0
+        # If this is a retry, the session has overwritten the caller's id, which the takeover records need.
+        request.id = change.id
+        request.after = self._last_seq if self._in_flight else 0
         if request.after:
+            # If its predecessor is refused, the follower gets ECANCELED. Keep it, so that `cancelled` can queue it again.
             self._following[answer] = change
-            answer.add_done_callback(self._followed)
+            answer.add_done_callback(self._on_follower_done)
         self._sender.send(request, change=True, answer=answer)
 
     def _ship_now(self) -> None:
@@ -282,12 +327,16 @@ class Journal:
         self._sender.flush()
 
     def _ship_queue(self) -> None:
-        """Ship from the front of the queue, up to the first change whose batch is not sealed or whose pack is not ready."""
+        """Send changes from the front of the queue, up to the first whose batch is not sealed or whose pack is not ready."""
         queue = self._queue
         while queue and not self._is_stopped:
             first, batch = queue[0], queue[0].batch
             changes = list(islice(queue, 1 if batch is None else batch.changes))
-            if (batch is not None and batch is self.batcher.batch) or any(one.pack and not one.pack.ready for one in changes):
+            # Later changes wait too, even if they are ready. Otherwise a rename could publish a file without its data
+            # (invariant L2).
+            if (batch is not None and batch is self.batcher.batch) or any(
+                change.pack and not change.pack.ready for change in changes
+            ):
                 return
             for _ in changes:
                 assert queue[0].batch is batch
@@ -315,26 +364,31 @@ class Journal:
             self.packer.hurry()
         self._sender.flush()
 
-    def _answered(self, request: pb.Request, changes: list[_Queued], answer: _Answer) -> None:
-        self._flying -= 1
+    def _on_answer(self, request: pb.Request, changes: list[_Queued], answer: _Answer) -> None:
+        self._in_flight -= 1
         error = answer.exception()
         if error is None:
             self._on_applied(request, answer.result())
             self._remove(changes)
         else:
             for change in changes:
+                # Only a Refusal proves that the change was not applied. After any other error, resending it under a new seq
+                # could apply it twice.
                 if isinstance(error, FsError) and not isinstance(error, Refusal):
                     self._given_up[change.version] = error
                 self._fail(change)
         if self._is_stopped:
             self._replay_if_due()
 
-    def _followed(self, answer: _Answer) -> None:
+    def _on_follower_done(self, answer: _Answer) -> None:
         self._following.pop(answer, None)
         self._replay_if_due()
 
     def cancelled(self, answer: _Answer) -> bool:
-        """Queue a change for replay, after an earlier one has caused its refusal. Returns whether its caller must wait."""
+        """Queue a follower for replay after it got ECANCELED, because an earlier change was refused.
+
+        Return True if the follower will be sent again, so that its caller must keep waiting.
+        """
         change = self._following.pop(answer, None)
         if change is not None:
             self._fail(change)
@@ -344,23 +398,31 @@ class Journal:
     # --- after a refusal ---
 
     def _fail(self, change: _Queued) -> None:
+        # Drop the pack, so that the replay does not count this commit in `Packer.sent` a second time.
         self._failed.append(change._replace(pack=None))
         if not self._is_stopped:
+            # Stop before sealing, which would otherwise send the queue ahead of the failed change. The local state now shows a
+            # change that the service lacks, so `_on_failed` must prevent new changes from building on it.
             self._is_stopped = True
             self.batcher.seal()
             self._on_failed()
 
     def _replay_if_due(self) -> None:
-        """Begin a replay once everything that was sent has come back. The failed changes go first, in their old order."""
-        if self._failed and not (self._flying or self._following or self._replaying) and self._aside_files is not None:
-            self._queue.extendleft(sorted(self._failed, key=lambda one: (one.version, one.answer is not None))[::-1])
+        """Start a replay if a change has failed and nothing is in flight any more.
+
+        An earlier start would miss the changes whose refusals are still to come, and replay them out of order.
+        """
+        if self._failed and not (self._in_flight or self._following or self._replaying) and self._aside_files is not None:
+            # Restore the original order. A follower has the version of the local change before it, and sorts after that change.
+            failed = sorted(self._failed, key=lambda change: (change.version, change.answer is not None))
+            self._queue.extendleft(reversed(failed))
             self._failed.clear()
             self._replaying = asyncio.create_task(self._run_replay(self._aside_files), name="replay of the journal")
 
     async def _run_replay(self, aside_files: SetAsideFiles) -> None:
         """Replay the queued changes. They count as answered only at the end, so fsync and umount wait for the copies."""
-        done: list[_Queued] = []
-        replay = self._replay = JournalReplay(aside_files, lambda request: self._send_again(request, done[-1].version))
+        replayed: list[_Queued] = []
+        replay = self._replay = JournalReplay(aside_files, lambda request: self._send_again(request, replayed[-1].version))
         while self._queue:
             change = self._queue[0]
             while change.pack is not None and not change.pack.ready:
@@ -371,36 +433,45 @@ class Journal:
             if change.answer is not None:
                 self._pass_on(change, change.answer)
                 continue
-            done.append(change)
-            await _survive(replay.change(Made(change.request, change.attr, change.name)), replay)
+            replayed.append(change)
+            await _run_replay_step(replay.change(Made(change.request, change.attr, change.name)), replay)
             if change.pack is not None and self.packer is not None:
                 self.packer.sent(change.pack)
+        # The queue is empty, and this loop will not read it again. Followers that arrive during `finish` must be sent directly,
+        # or they would wait forever. `has_failed` stays true, so no new lease is accepted yet.
         self._is_stopped = False
-        await _survive(replay.finish(), replay)
+        await _run_replay_step(replay.finish(), replay)
         if replay.affected:
+            # Record the loss before `_remove` wakes the waiting fsyncs, which would otherwise succeed.
             self.losses.add_replay(replay.why, (self._link.attachment.root, *replay.affected))
-            self.on_set_aside([change.request for change in done])
+            self.on_set_aside([change.request for change in replayed])
+            # The caches still show the changes that were set aside.
             self._link.forget_all()
         self._replay = self._replaying = None
-        for change in done:
+        for change in replayed:
             self._given_up.pop(change.version, None)
-        self._remove(done)
+        self._remove(replayed)
         self._replay_if_due()
 
     async def _send_again(self, request: pb.Request, version: int) -> None:
-        """Send one change of a replay, and wait for its answer. Raises FsError, also if it must not be sent any more."""
-        ended_until, ending = self._ended
-        if (error := self._given_up.get(version, ending if version <= ended_until else None)) is not None:
+        """Send one change of a replay, and wait for its answer. Raises FsError if it is refused or must not be sent again."""
+        ended_until, session_error = self._ended
+        error = self._given_up.get(version, session_error if version <= ended_until else None)
+        if error is not None:
             raise FsError(error.errno, error.detail)
+        # The old predecessor may have been refused, which would cancel this change again. A replay sends one change at a time,
+        # so it needs no chain.
         request.after = 0
         answer = self._sender.write_back(request)
         self._sender.flush()
         self._on_applied(request, await answer)
 
     def _remove(self, changes: list[_Queued]) -> None:
-        """Count these changes as answered, and call those who have waited for that."""
+        """Mark these changes as answered, and run the callbacks that have waited for them."""
         for change in changes:
             self.cost_bytes -= self._costs.pop(change.version)
+        # Answers can arrive out of order. Advance only over the answered prefix, so that no barrier passes an unanswered
+        # change.
         while self._order and self._order[0] not in self._costs:
             self._order.popleft()
         while self._waiters and self.has_answers(self._waiters[0][0]):
@@ -409,7 +480,7 @@ class Journal:
     # --- barriers ---
 
     def has_answers(self, last: int) -> bool:
-        """Whether the service has answered every change up to this one."""
+        """Return whether the service has answered every change up to the version `last`."""
         return not self._order or self._order[0] > last
 
     def when_answered(self, last: int, then: Callable[[], None]) -> None:
@@ -420,7 +491,9 @@ class Journal:
             insort(self._waiters, (last, then), key=itemgetter(0))
 
     def reached(self, last: int) -> asyncio.Future[None] | None:
-        """Send the changes up to `last` now. Completes when they are answered. None: they are."""
+        """Send the changes up to `last` now. Return a future that completes when they are answered, or None if they already
+        are.
+        """
         if self.has_answers(last):
             return None
         future = self._loop.create_future()
@@ -429,9 +502,9 @@ class Journal:
         return future
 
     def after(self, last: int, send: Callable[[], _Answer]) -> _Answer:
-        """The answer to a request that is sent when the changes up to `last` are answered."""
+        """Call `send` once the changes up to `last` are answered, and return a future for its answer."""
         reached = self.reached(last)
-        return send() if reached is None else asyncio.ensure_future(_after(reached, send))
+        return send() if reached is None else asyncio.ensure_future(_send_after(reached, send))
 
     @property
     def is_settled(self) -> bool:
@@ -444,7 +517,11 @@ class Journal:
         return self.losses.concern(self._link.attachment.root)
 
     def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
-        """A future that completes when all changes so far are durable; None if they are. It raises EIO to report a loss."""
+        """Return a future that completes when all changes so far are durable, or None if there is nothing to wait for or
+        report.
+
+        The future raises EIO if an fsync of `ino` has a loss to report.
+        """
         if not self._order and not self.losses.concern(ino):
             return None
         future = self._loop.create_future()
@@ -453,8 +530,8 @@ class Journal:
         return future
 
 
-async def _survive(step: Awaitable[None], replay: JournalReplay) -> None:
-    """Run one step of a replay, and report any exception as a loss. A bug must not block the mount or cost other files."""
+async def _run_replay_step(step: Awaitable[None], replay: JournalReplay) -> None:
+    """Run one step of a replay, and report any exception as a loss, so that a bug cannot hang the mount or lose other files."""
     try:
         await step
     except Exception as error:
@@ -463,11 +540,11 @@ async def _survive(step: Awaitable[None], replay: JournalReplay) -> None:
         replay.why = repr(error)
 
 
-async def _after(reached: asyncio.Future[None], send: Callable[[], _Answer]) -> pb.Response:
+async def _send_after(reached: asyncio.Future[None], send: Callable[[], _Answer]) -> pb.Response:
     await reached
     return await send()
 
 
 def _finish(future: asyncio.Future[None]) -> None:
-    if not future.done():  # nobody waits any more
+    if not future.done():  # the waiter may have been cancelled
         future.set_result(None)

@@ -1,4 +1,4 @@
-"""The metadata client (session/meta_client.py), as the leases use it. It allows tests without a stream."""
+"""The interface of the metadata client (session/meta_client.py) that leases need. Tests implement it without a stream."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Answers reads from the local state, as metaserver/serving/queries.py does at the servers.
 
-The core raises CorruptState when it misses a record. Here that means that the service has the record and must answer.
+The core raises CorruptState when a record is missing. Here that only means that the record is not in the local state, so the
+service must answer.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from keelfs.protos import meta_pb2 as pb
 
 Answer = Callable[[ReadTxn, Any], pb.Response]
 
-#: Versions are counted here.
+#: Encodes an inode's attributes. Versions in the local state are already shifted (local_state.py).
 attr_of: Final = partial(encode_attr, shift=0)
 
 _VIRTUAL: Final = (b"keel.", b"system.keel.")  # attributes about accounts and junctions, which only the servers keep
@@ -33,57 +34,57 @@ def sums_up(kind: str, message: Any) -> bool:
     return kind in ("statfs", "resolve") or (kind == "getxattr" and message.name.startswith(_VIRTUAL))
 
 
-def _lookup(txn: ReadTxn, m: pb.Lookup) -> pb.Response:
-    if m.name == namespace.NAME and directory.find(txn, m.parent, m.name) is None:
+def _lookup(txn: ReadTxn, request: pb.Lookup) -> pb.Response:
+    if request.name == namespace.NAME and directory.find(txn, request.parent, request.name) is None:
         raise CorruptState("only the service knows whether the directory has snapshots")
-    return pb.Response(attr=attr_of(reads.lookup(txn, m.parent, m.name, decode_cred(m.cred))))
+    return pb.Response(attr=attr_of(reads.lookup(txn, request.parent, request.name, decode_cred(request.cred))))
 
 
-def _getattr(txn: ReadTxn, m: pb.GetAttr) -> pb.Response:
-    return pb.Response(attr=attr_of(reads.getattr(txn, m.ino)))
+def _getattr(txn: ReadTxn, request: pb.GetAttr) -> pb.Response:
+    return pb.Response(attr=attr_of(reads.getattr(txn, request.ino)))
 
 
-def _access(txn: ReadTxn, m: pb.Access) -> pb.Response:
-    return pb.Response(attr=attr_of(reads.access(txn, m.ino, m.mask, decode_cred(m.cred))))
+def _access(txn: ReadTxn, request: pb.Access) -> pb.Response:
+    return pb.Response(attr=attr_of(reads.access(txn, request.ino, request.mask, decode_cred(request.cred))))
 
 
-def _readlink(txn: ReadTxn, m: pb.ReadLink) -> pb.Response:
-    return pb.Response(data=reads.readlink(txn, m.ino))
+def _readlink(txn: ReadTxn, request: pb.ReadLink) -> pb.Response:
+    return pb.Response(data=reads.readlink(txn, request.ino))
 
 
-def _readdir(txn: ReadTxn, m: pb.ReadDir) -> pb.Response:
-    page = reads.readdir(txn, m.ino, m.after, m.limit or READDIR_DEFAULT, False, decode_cred(m.cred))
+def _readdir(txn: ReadTxn, request: pb.ReadDir) -> pb.Response:
+    page = reads.readdir(txn, request.ino, request.after, request.limit or READDIR_DEFAULT, False, decode_cred(request.cred))
     response = pb.Response(attr=attr_of(page.directory), eof=page.eof)
     for name, cookie, dentry, _ in page.entries:
-        inode = footprint.find(txn, dentry.ino) if m.attrs else None
+        inode = footprint.find(txn, dentry.ino) if request.attrs else None
         attr = b"" if inode is None else attr_of(inode)
         response.entries.add(name=name, cookie=cookie, ino=dentry.ino, type=dentry.type, attr=attr)
     return response
 
 
-def _open(txn: ReadTxn, m: pb.Open) -> pb.Response:
-    inode = reads.open_check(txn, m.ino, m.flags, decode_cred(m.cred))
+def _open(txn: ReadTxn, request: pb.Open) -> pb.Response:
+    inode = reads.open_check(txn, request.ino, request.flags, decode_cred(request.cred))
     response = pb.Response(attr=attr_of(inode))
-    if m.want_slices and inode.is_reg:
+    if request.want_slices and inode.is_reg:
         with contextlib.suppress(CorruptState):  # the contents are not here; the first read asks for them
-            encode_slices(response, reads.read_slices(txn, m.ino, 0, 1))
+            encode_slices(response, reads.read_slices(txn, request.ino, 0, 1))
     return response
 
 
-def _read_slices(txn: ReadTxn, m: pb.ReadSlices) -> pb.Response:
-    slices = reads.read_slices(txn, m.ino, m.first_chunk, m.chunks)
+def _read_slices(txn: ReadTxn, request: pb.ReadSlices) -> pb.Response:
+    slices = reads.read_slices(txn, request.ino, request.first_chunk, request.chunks)
     response = pb.Response(attr=attr_of(slices.inode), chunk_count=slices.covered)
     encode_slices(response, slices)
     return response
 
 
-def _getxattr(txn: ReadTxn, m: pb.GetXattr) -> pb.Response:
-    return pb.Response(data=reads.getxattr(txn, m.ino, m.name, decode_cred(m.cred)))
+def _getxattr(txn: ReadTxn, request: pb.GetXattr) -> pb.Response:
+    return pb.Response(data=reads.getxattr(txn, request.ino, request.name, decode_cred(request.cred)))
 
 
-def _listxattr(txn: ReadTxn, m: pb.ListXattr) -> pb.Response:
-    return pb.Response(data=b"".join([name + b"\0" for name in reads.listxattr(txn, m.ino)]))
+def _listxattr(txn: ReadTxn, request: pb.ListXattr) -> pb.Response:
+    return pb.Response(data=b"".join([name + b"\0" for name in reads.listxattr(txn, request.ino)]))
 
 
-#: The function for each read has its name.
+#: The handler of each read that a leaseholder answers. It is the function `_KIND` in this module.
 ANSWERS: Final[dict[str, Answer]] = {kind: globals()[f"_{kind}"] for kind, read in READS.items() if read.lease is Leased.HOLDER}

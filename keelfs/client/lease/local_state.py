@@ -1,14 +1,15 @@
-"""The metadata that a mount's leases cover, and the servers' state machine on it.
+"""The metadata that a mount's leases cover, to which the mount applies the servers' own state machine.
 
-The state has the leased directories, their entries, and the files whose names are all in leased directories. An entry may
-lead to an inode that is not here; then the service answers for that inode. Of a large directory, only some entries are here
+The state has the leased directories, their entries, and the files whose names are all in leased directories. An entry may refer
+to an inode that is not in the local state; the service answers for that inode. A large directory is only partly loaded
 (partial_directories.py).
 
 The same operations in the same order give the same results here and at the servers. The differences are invisible to programs:
 usage is not accounted, ACLs have other numbers, removed files are forgotten at once, and packed data is inline.
 
-Versions: on the wire, the service's versions are shifted by VERSION_SHIFT. Local changes count up from one that is already
-applied. So they are newer than everything before, and older than their own copies at the servers.
+On the wire, the service's versions are shifted left by VERSION_SHIFT. Local versions count up in the low bits, from a version
+that the service has already applied. So a local change is newer than everything before it, and older than its own copy at the
+servers.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 DIRECTORIES_MAX: Final = 20_000
 INODES_MAX: Final = 100_000
 VARIABLE_BYTES_MAX: Final = 64 << 20
-#: A directory with twice as many entries forgets these in place of its lease.
+#: To free memory, a directory with at least twice this many entries drops this many, instead of returning its lease.
 SHED_ENTRIES: Final = 1024
 #: Beyond this, the oldest contents of small files are dropped. The service or the object store has them.
 CONTENTS_MAX: Final = 64 << 20
@@ -49,7 +50,8 @@ CONTENTS_MAX: Final = 64 << 20
 _NOTHING: Final = Cost()
 _ANY_SESSION: Final = 1  # not 0, which is the service
 
-#: The operations of a mount. Not machine.OPS, because a mount should not load what repairs and loads volumes.
+#: The rules of the operations that a mount applies. Using machine.OPS would also import the code that repairs and loads
+#: volumes.
 _APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
     op: function(op.declared.rules)
     for kind, op in OPERATIONS.items()
@@ -58,7 +60,7 @@ _APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
 _STEPS: Final = {op: rules.step for op, rules in _APPLY.items() if isinstance(rules, RunOfOne)}
 
 
-def _alone(directory: int) -> list[int]:
+def _without_ancestors(directory: int) -> list[int]:
     return [directory]
 
 
@@ -120,7 +122,7 @@ class _Unlimited(UsageAccounting):
 
 
 class _LocalRun(OpenRun):
-    """The run that the mount extends. It takes its numbers from its own ranges, and charges nothing."""
+    """The run to which the mount adds its steps. It trusts the inode numbers from the mount's ranges, and charges no quota."""
 
     txn: LocalStore
 
@@ -130,35 +132,42 @@ class _LocalRun(OpenRun):
     def store(self, inode: Inode) -> None:
         self.txn.put_inode(inode)
 
-    def take_number(self, wanted: int) -> int:
-        return wanted
+    def take_number(self, requested: int) -> int:
+        return requested
 
     def charge(self, template: Template, inode: Inode) -> None: ...
 
 
 class LocalState:
-    """`directories`: the leased ones, least recently changed first, each with the innermost limit that applies (Lease.limit).
-    `levels`: how many levels the mount may add below each; the service has room for them. `inodes`: everything that is here.
-    `version`: of the last change. `contents_max`: how many bytes of small files it keeps.
-    `owners`: the users and groups that local changes may charge (footprint.owners); None: all. They end with the last
-    lease, and with each new one from the service."""
+    """The records under a mount's leases.
+
+    - `directories` maps each leased directory to the innermost limit that applies to it (Lease.limit), least recently changed
+      first.
+    - `levels` is the number of levels that the mount may add below each leased directory. The service leaves room for them.
+    - `inodes` has all inodes in the local state.
+    - `version` is the version of the last change.
+    - `contents_max` limits the bytes of small files that are kept.
+    - `owners` has the users and groups that local changes may charge (footprint.owners), or is None if they may charge any. It
+      is reset when the last lease ends, and whenever the service grants a new lease.
+    """
 
     def __init__(self) -> None:
         self.store = LocalStore()
         self.directories: OrderedDict[int, bytes] = OrderedDict()
         self.levels: dict[int, int] = {}
-        self.idle: set[int] = set()  # directories without a change since HeldDirectories last looked
+        self.idle: set[int] = set()  # directories without a change since the last idle check
         self.partial = PartialDirectories()
         self.inodes: set[int] = set()
-        self.in_trash: set[int] = set()  # those of `inodes` whose lease allows only removals (Lease.in_trash)
-        self.subdirectories: set[int] = set()  # came as entries of `directories`, and are neither removed nor the trash
-        self.names: dict[int, bytes] = {}  # one of each inode, to tell users which file was set aside
+        self.in_trash: set[int] = set()  # inodes whose lease allows only removals (Lease.in_trash)
+        # Subdirectories that were loaded as entries of leased directories, excluding the trash and removed directories.
+        self.subdirectories: set[int] = set()
+        self.names: dict[int, bytes] = {}  # one name for each inode, to report which file was set aside
         self.version = 0
         self.has_limits = False  # False: no directory is under a limit
         self.owners: set[int] | None = None
         self.contents_max = CONTENTS_MAX
         self._volume = 0
-        self._accounting = _Unlimited(StateSettings(0, 0, 0), _alone)
+        self._accounting = _Unlimited(StateSettings(0, 0, 0), _without_ancestors)
         self._run = _LocalRun(self.store, self._context(0))
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
         self._contents_bytes = 0
@@ -170,7 +179,7 @@ class LocalState:
         return too_many or self.store.variable_bytes > VARIABLE_BYTES_MAX or self.partial.is_full
 
     def inode(self, ino: int) -> Inode:
-        """One of `inodes`."""
+        """Return an inode, which must be in `inodes`."""
         return self.store.inode(ino)
 
     def has_contents(self, number: int) -> bool:
@@ -178,11 +187,11 @@ class LocalState:
         return self.store.get(keys.inline(number)) is not None
 
     def above(self, ino: int) -> list[int]:
-        """A leased directory and those that it reaches through leased parents, upwards."""
-        found = [ino]
+        """Return a leased directory and its ancestors, for as long as these are leased too."""
+        chain = [ino]
         while (ino := self.inode(ino).parent) in self.directories:
-            found.append(ino)
-        return found
+            chain.append(ino)
+        return chain
 
     def lacks(self, kind: str, message: Any) -> bool:
         """Whether the mount has to ask the service before it can make a change of local inodes (HeldDirectories.fetch)."""
@@ -191,26 +200,29 @@ class LocalState:
         return self.owners is not None and bool(self.unreserved(kind, message))
 
     def unreserved(self, kind: str, message: Any) -> set[int]:
-        """The owners that a local change would charge without the right to."""
+        """Return the owners that a local change would charge, and for which no headroom is reserved."""
         if self.owners is None or kind in footprint.REMOTE:
             return set()
         return set(footprint.owners(self.store, kind, message)) - self.owners
 
     def advance(self, version: int) -> None:
-        """Count on from a version of the service, so that the count never reaches its next one."""
+        """Catch up with a version from the service, so that the local counter never overflows into the service's
+        next version.
+        """
         self.version = max(self.version, version)
 
     # --- leases ---
 
     def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool) -> None:
-        """Add the records of a lease (metaserver/lease/records.py). `inline_bytes`, `acl`: the volume's settings."""
+        """Add the records of a lease (metaserver/lease/records.py). `inline_bytes` and `acl` are the volume's settings."""
         self._load_records(lease, dict(zip(lease.keys, lease.values, strict=True)))
         settings = StateSettings(0, 0, inline_bytes, acl)
         self._volume = self.inode(lease.ino).volume
-        self._accounting = _Unlimited(settings, _alone)
+        self._accounting = _Unlimited(settings, _without_ancestors)
         self._begin_run()  # the settings may have changed
         self.store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
-        # The service may have removed our last directory, and released the owners. This lease can overtake that answer.
+        # Forget the reserved owners. The service may have removed this mount's last leased directory and released their
+        # headroom, and this lease can arrive before the answer that shows it.
         self.owners = set() if lease.limits_owners else None
         self.directories[lease.ino] = lease.limit
         self.levels[lease.ino] = LEASED_LEVELS
@@ -219,8 +231,10 @@ class LocalState:
             self.partial.begin(lease.ino, is_listed=False)
 
     def load_entries(self, lease: pb.Lease) -> set[int]:
-        """Add those entries of a load whose names are unknown. For the others, the local state is newer. Returns the inodes of
-        the added entries."""
+        """Add the loaded entries of a partial directory, and return their inodes.
+
+        Names that the local state already knows are skipped. It is newer for them, so the load would undo local changes.
+        """
         records = dict(zip(lease.keys, lease.values, strict=True))
         listing = {key: records.pop(key) for key in list(records) if key.startswith(keys.LISTING)}
         added: set[int] = set()
@@ -252,6 +266,7 @@ class LocalState:
                 store.put(key, value)
 
     def _load_inode(self, inode: Inode, records: Mapping[bytes, bytes]) -> None:
+        # The local store numbers its ACLs itself, so the service's numbers could refer to other ACLs here.
         acl, default_acl = [
             number and acl_store.use(self.store, inode.volume, codec.decode_acl(records[keys.acl(number)]).value)
             for number in (inode.acl, inode.default_acl)
@@ -264,7 +279,7 @@ class LocalState:
         self.advance(version)
 
     def drop(self, ino: int) -> list[int]:
-        """Forget a file, or a directory with its entries and files. Returns the inodes that are gone."""
+        """Forget a file, or a directory with its entries and files. Return the dropped inodes."""
         store, dropped = self.store, [ino]
         if self.directories.pop(ino, None) is not None:
             del self.levels[ino]
@@ -288,12 +303,15 @@ class LocalState:
         return dropped
 
     def shed(self, ino: int) -> list[int] | None:
-        """Forget the oldest entries of a large directory, and keep its lease. Returns the inodes that are gone. None: the
-        directory is too small."""
+        """Forget the oldest entries of a large directory, but keep its lease.
+
+        Return the dropped inodes, or None if the directory is too small.
+        """
         listing = self.store.oldest(keys.listings(ino), 2 * SHED_ENTRIES)
         if len(listing) < 2 * SHED_ENTRIES:
             return None
         del listing[SHED_ENTRIES:]
+        # The dropped names still exist. They must enter the filter and stop being resolved, or they would count as absent.
         self.partial.begin(ino, is_listed=True)
         self.partial.add_to_filter(ino, [codec.decode_listing(value)[2] for _, value in listing])
         self.partial.forget_resolved()
@@ -340,6 +358,7 @@ class LocalState:
             self._run.flush()
         else:
             result = _APPLY[type(op)](self.store, ctx, op)
+            # The operation has bypassed the open run, which must not keep using its cached copy of a changed directory.
             if (changed := result.parent or result.inode) is None:
                 self._begin_run()
             else:
@@ -356,6 +375,7 @@ class LocalState:
             self.names[ino] = op.name2 if type(op) is entry.Rename else getattr(op, "name", b"")
             self.directories[parent] = limit = self.directories.pop(parent)
             if type(op) is entry.MkDir:
+                # A new directory is leased from the start, under its parent's limit.
                 self.directories[ino], self.levels[ino] = limit, self.levels[parent] - 1
         return result
 
@@ -363,8 +383,11 @@ class LocalState:
         self._run = _LocalRun(self.store, self._context(0))
 
     def _move(self, ctx: Context, op: entry.Rename) -> Result:
-        """Rename to another directory, in a run of its own. Before the core moves a directory, it looks at those above to rule
-        out a cycle. Both parents have the same leased top then, so nothing above that matters."""
+        """Apply a rename between two directories, in a separate run.
+
+        Before the core moves a directory, it checks the ancestors to rule out a cycle. The router allows such a move only if
+        both parents have the same topmost leased ancestor, so the leased ancestors suffice.
+        """
         accounting = _Unlimited(self._accounting.settings(self._volume), self.above)
         result = _APPLY[entry.Rename](self.store, ctx._replace(accounting=accounting), op)
         for changed in filter(None, (result.parent, result.parent2, result.inode, result.other)):

@@ -1,8 +1,8 @@
 """The store of the state machine in a mount: the metadata that its leases cover, in memory.
 
-The state machine reads more than a mount knows. What has no meaning here is fixed: every inode and slice number counts as
-allocated to the session, because the mount takes them from its ranges. What only the servers use is dropped: used numbers,
-orphans, digests and the delete queue.
+The state machine uses some records that a mount does not have. Allocations read as a fixed value: every inode and slice number
+counts as allocated to the session, because the mount takes them from its own ranges. Records that only the servers need are
+discarded: used numbers, orphans, digests and the delete queue.
 """
 
 from __future__ import annotations
@@ -25,19 +25,19 @@ _FIXED: Final = {
     keys.DELETE_QUEUE[0]: None,
     keys.DIGESTS[0]: None,
 }
-#: The kinds of keys that are scanned, always those of one inode.
+#: The kinds of keys that the state machine scans. A scan always stays within one inode.
 _SCANNED: Final = frozenset((keys.LISTING[0], keys.CHUNK[0], keys.XATTR[0], keys.LINK[0]))
 #: The kinds of values that can be large, apart from the contents of files.
 _VARIABLE: Final = frozenset((keys.CHUNK[0], keys.XATTR[0], keys.ACL[0], keys.SYMLINK[0], keys.LISTING[0]))
-_GROUP: Final = 9  # bytes: the kind and the inode
+_GROUP: Final = 9  # the length of a key's prefix that holds the kind and the inode
 
 
 class LocalStore:
-    """Implements txn.WriteTxn. `variable_bytes`: the size of extents, extended attributes, link targets and names."""
+    """Implements txn.WriteTxn. `variable_bytes` is the total size of extents, extended attributes, link targets and names."""
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
-        self._unencoded: dict[bytes, Inode] = {}  # in place of their values, until the state machine reads them
+        self._unencoded: dict[bytes, Inode] = {}  # inodes that are encoded only when `get` needs their bytes
         self._groups: dict[bytes, dict[bytes, None]] = {}  # the keys that scans look for, by their first 9 bytes
         #: The records of the group that was scanned last, until it changes. A listing scans once for each page.
         self._sorted: dict[bytes, list[tuple[bytes, bytes]]] = {}
@@ -71,7 +71,7 @@ class LocalStore:
         return takewhile(lambda record: record[0].startswith(prefix), islice(records, start, None))
 
     def oldest(self, group: bytes, count: int) -> list[tuple[bytes, bytes]]:
-        """Up to `count` records with this kind and inode, in the order in which they were added."""
+        """Return up to `count` records with the prefix `group` (a kind and an inode), in the order in which they were added."""
         return [(key, self._values[key]) for key in islice(self._groups.get(group, ()), count)]
 
     def put(self, key: bytes, value: bytes) -> None:

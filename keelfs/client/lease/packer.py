@@ -7,7 +7,7 @@ uploads the pack as one slice, and rewrites the commits to refer to it. The jour
 fails or takes too long, the commits stay as they are, and the data spills into the metadata. Then the packer pauses: `close`
 waits for the store and reports its errors.
 
-The journal keeps its order, so one user's fsync waits for the packs of all. While several users make changes, packs therefore
+The journal keeps its order, so one user's fsync waits for all users' packs. While several users make changes, packs therefore
 take only a *window* of data, which the store accepts with little delay. Beyond it, writers upload their files themselves.
 
 On an encrypted volume, a commit's data is encrypted before anything records it. So a spill needs no further step, not even
@@ -35,7 +35,7 @@ from keelfs.protos import meta_pb2 as pb
 
 #: How long a pack accepts more files.
 OPEN_S: Final = 0.5
-#: How long an upload may take, and how long once another mount waits for it. The latter is well within a lease period.
+#: The timeout of an upload, and the shorter timeout once another mount waits for it, which is well within a lease period.
 UPLOAD_S: Final = 10.0
 RECALLED_S: Final = 2.0
 #: The pause after a spill. It doubles with each one, so that a slow store cannot fill the metadata.
@@ -43,7 +43,8 @@ PAUSES: Final = RetryPolicy(30.0, 3600.0)
 #: How much data may be waiting for the store, and so how much can spill at a time.
 UNSTORED_MAX: Final = 12 << 20
 PACK_MAX: Final = 4 << 20
-#: Well below the limit of the journal's changes, so that writers go on while a pack of tiny files is uploaded.
+#: The limit on commits per pack. It is well below the journal's limit, so that writers can continue while a pack of tiny files
+#: is uploaded.
 _COMMITS_MAX: Final = 512
 #: How long the window applies after changes by two users.
 SHARED_S: Final = 600.0
@@ -56,7 +57,11 @@ _log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class FilePack:
-    """A pack of files. `first`: its first commit's local slice. `ready`: its commits can be sent. `parts`: their data."""
+    """The commits of small files whose data is uploaded as one slice.
+
+    `first` is the local slice of the first commit, and `parts` has the commits' data. `ready` is set once the commits can be
+    sent, because the pack is stored or has spilled.
+    """
 
     slice: int
     first: int
@@ -75,7 +80,8 @@ class Packer:
         self.pack_bytes = min(settings.block_bytes, PACK_MAX)
         self.filling: FilePack | None = None
         self.unstored_bytes = 0
-        self._unstored_max = min(UNSTORED_MAX, settings.buffer_bytes // 8)  # it exists in several copies until it is stored
+        # Only a fraction of the buffer is allowed, because memory holds several copies of the data until it is stored.
+        self._unstored_max = min(UNSTORED_MAX, settings.buffer_bytes // 8)
         self._packed_above = settings.packed_above_bytes
         self._codec = settings.codec
         self._uploader = uploader
@@ -106,15 +112,22 @@ class Packer:
             self._last_user = user
 
     def admit(self, commit: pb.CommitSlices) -> list[bytes] | None:
-        """Make a commit fit to spill, and return its plain data for `add`. None: no pack takes it now, so discard it."""
+        """Prepare a commit for a pack, and return its plaintext for `add`.
+
+        On an encrypted volume, the commit is encrypted in place, so that it can spill. Return None if no pack accepts the data
+        now; the caller must then discard the commit.
+        """
         if self.unstored_bytes >= self._window_bytes and self._clock.time() < self._shared_until_s:
             self.close_pack()
             return None
         parts = [piece.data for piece in commit.slices]
         size = sum(map(len, parts))
-        if self._next_slice is not None and self._next_slice < self._slice_ids.floor:  # from before a new data key or store
+        # A slice number from before a change of the data key or the store must not be used any more.
+        if self._next_slice is not None and self._next_slice < self._slice_ids.floor:
             self._slice_ids.settled(self._next_slice)
             self._next_slice = None
+        # Reserve a number in case the commit starts a new pack. `add` runs after the commit is applied, when it can no longer
+        # be refused.
         if self._next_slice is None:
             self._next_slice = self._slice_ids.take()
         fits = size <= self.pack_bytes and self.unstored_bytes + size <= self._unstored_max
@@ -123,7 +136,10 @@ class Packer:
         return parts if not self._codec.is_encrypted or self._encrypt(commit, parts) else None
 
     def admit_inline(self, commit: pb.CommitSlices) -> list[bytes] | None:
-        """Admit an inline commit of a burst (batcher.py) to a pack, which halves the servers' time. None: it stays inline."""
+        """Admit an inline commit of a burst (batcher.py) to a pack, which halves the servers' time for it.
+
+        Return its data for `add`, or None if it stays inline.
+        """
         piece = commit.slices[0]
         may_spill = not (piece.chunk or piece.pos or self._codec.is_encrypted)
         parts = self.admit(commit) if may_spill and piece.size > self._packed_above else None
@@ -133,15 +149,19 @@ class Packer:
     def _encrypt(self, commit: pb.CommitSlices, parts: list[bytes]) -> bool:
         try:
             encrypted = [self._codec.encode_inline(part) for part in parts]
-        except FsError:  # the key is new; the writer's own upload reads it
+        except FsError:  # the key is not loaded yet; the writer's own upload will load it
             return False
         for piece, data in zip(commit.slices, encrypted, strict=True):
             piece.data, piece.size = data, len(data)
         return sum(map(len, encrypted)) <= SPILL_MAX
 
     def add(self, commit: pb.CommitSlices, parts: list[bytes], is_used: Callable[[int], bool]) -> FilePack:
-        """Add a commit that is applied locally. `is_used`: whether a file still has this local slice. A commit joins a pack
-        only while the pack's first data is in use: the service deletes a pack as soon as it has no owner (invariant L5)."""
+        """Add a locally applied commit to a pack, and return that pack.
+
+        `is_used` returns whether a file still refers to a local slice. A commit joins a pack only while the pack's first data
+        is in use. Otherwise the pack could be without an owner between two commits, and the service would delete it (invariant
+        L5).
+        """
         pack, size = self.filling, sum(map(len, parts))
         if pack is None or pack.size + size > self.pack_bytes or len(pack.commits) >= _COMMITS_MAX or not is_used(pack.first):
             self.close_pack()
@@ -161,29 +181,31 @@ class Packer:
         if pack is not None:
             pack.timers.pop().cancel()
             self._uploading.add(pack)
-            self._limit(pack, UPLOAD_S)
+            self._spill_after(pack, UPLOAD_S)
             self._uploader.run_in_background(self._upload(pack, b"".join(pack.parts)))
 
     def hurry(self) -> None:
         """Close the current pack and shorten the uploads' deadlines, because another mount waits for everything so far."""
         self.close_pack()
         for pack in self._uploading:
+            # A pack with a second timer already has the short deadline from an earlier recall.
             if len(pack.timers) == 1:
-                self._limit(pack, RECALLED_S)
+                self._spill_after(pack, RECALLED_S)
 
     def sent(self, pack: FilePack) -> None:
         """Count a commit of the pack that has gone to the session. After the last one, the pack's number is settled."""
-        pack.commits.pop()  # any one: only their number matters now
+        pack.commits.pop()  # only the count matters now, not which commit is removed
         if not pack.commits:
+            # Settling earlier could return the slice's range before the commits arrive, and the pack would count as garbage.
             self._slice_ids.settled(pack.slice)
 
     def clear(self) -> None:
-        """Give up all packs, because the session has ended. Those that are not stored keep their data in their commits."""
+        """Abandon all packs, because the session has ended. The commits of packs that are not stored keep their data."""
         for pack in [*self._uploading, *filter(None, [self.filling])]:
             self._finish(pack)
         self.filling = self._next_slice = None
 
-    def _limit(self, pack: FilePack, seconds: float) -> None:
+    def _spill_after(self, pack: FilePack, seconds: float) -> None:
         pack.timers.append(self._clock.call_later(seconds, partial(self._spill, pack, f"no answer within {seconds:g} s")))
 
     async def _upload(self, pack: FilePack, payload: bytes) -> None:
@@ -195,10 +217,10 @@ class Packer:
             self._spill(pack, str(error))
             return
         self._resize_window(unstored_bytes, self._clock.time() - began_s)
-        if pack.ready:  # too late
+        if pack.ready:  # The pack has spilled or was abandoned during the upload, so no commit will refer to the object.
             await self._uploader.discard(pack.slice, pack.size)
             return
-        _refer_to(pack)
+        _point_commits_at(pack)
         pack.commits[0].slices[0].digests = digest
         self._finish(pack)
         self.on_ready()
@@ -209,7 +231,7 @@ class Packer:
         allowed_s = 2 * self._fastest_s + _DELAY_S
         self._window_bytes = max(int(unstored_bytes * allowed_s / max(took_s, allowed_s / 2)), WINDOW_MIN)
 
-    def _spill(self, pack: FilePack, why: str) -> None:
+    def _spill(self, pack: FilePack, reason: str) -> None:
         if pack.ready:
             return
         now_s = self._clock.time()
@@ -220,7 +242,7 @@ class Packer:
         _log.warning(
             "the object store did not take the data of closed files, so it goes into the metadata. Check the store; "
             "`keelfs compact` moves the data there later",
-            why=why,
+            why=reason,
             bytes=pack.size,
             close_waits_for_s=round(self._paused_until_s - now_s),
         )
@@ -235,11 +257,15 @@ class Packer:
         pack.ready, pack.parts = True, []
 
 
-def _refer_to(pack: FilePack) -> None:
-    """Replace the data in a pack's commits by its place in the pack."""
-    at, sizes = 0, map(len, pack.parts)
+def _point_commits_at(pack: FilePack) -> None:
+    """Replace the data in a pack's commits with references to its position in the pack."""
+    offset, sizes = 0, map(len, pack.parts)
     for commit in pack.commits:
-        commit.spills, joins = False, at > 0
+        commit.spills = False
+        joins = offset > 0  # the first commit gives the pack its owner
         for piece in commit.slices:
-            piece.slice, piece.size, piece.off, piece.data, piece.joins = pack.slice, pack.size, at + piece.off, b"", joins
-            at += next(sizes)
+            piece.slice, piece.size = pack.slice, pack.size
+            piece.off += offset
+            piece.data = b""
+            piece.joins = joins
+            offset += next(sizes)

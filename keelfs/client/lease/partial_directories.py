@@ -1,8 +1,9 @@
 """Leased directories of which a mount has only some entries, because they are large.
 
-The local state decides for a name only if it *knows* the name: it has the entry, the name is resolved, or a filter of names
-rules it out. No unanswered change has touched an unknown name, once the journal has reached `HeldDirectories.live_gate`. So
-the service answers for that name, and a change loads it first. Each load also brings a page of names for the filter.
+The local state answers for a name only if it *knows* the name: it has the entry, the name is resolved, or a filter of the
+directory's names rules it out. Once the journal is answered up to `HeldDirectories.live_gate`, no unanswered change involves an
+unknown name. So the service can answer reads of such a name, and a change loads it first. Each load also brings a page of names
+for the filter.
 """
 
 from __future__ import annotations
@@ -15,16 +16,19 @@ from keelfs.client.cache.name_filter import NameFilter
 from keelfs.core import keys
 from keelfs.core.txn import ReadTxn
 
-#: Bounds on memory. A resolved name takes about 150 bytes, and one in a filter up to 4.
+#: Bounds on memory. A resolved name takes about 150 bytes, and a name in a filter up to 4 bytes.
 RESOLVED_MAX: Final = 50_000
 FILTERED_MAX: Final = 16 << 20
-_EMPTY_FILTER: Final = 1 << 16  # as large as so many names
+_EMPTY_FILTER: Final = 1 << 16  # an empty filter takes as much memory as this many names
 
 
 @dataclass(slots=True, eq=False)
 class Rest:
-    """The entries that only the service has. `names` lacks those after the cookie `list_after`; None: it lacks none. `used`:
-    how many entries changes have used since the last load."""
+    """Describes the entries of a partial directory that are not loaded.
+
+    The filter `names` covers them up to the cookie `list_after`, or completely if that is None. `used` counts the entries that
+    changes have used since the last load.
+    """
 
     list_after: int | None
     names: NameFilter = field(default_factory=NameFilter)
@@ -33,8 +37,12 @@ class Rest:
 
 
 class PartialDirectories:
-    """The leased directories that are only partly loaded. `rests`: by directory. `resolved`: names for which a missing entry
-    means that there is none. A new set replaces it when names become unknown again, which outdates the loads in progress."""
+    """The leased directories that are only partly loaded.
+
+    `rests` describes each directory's missing entries. `resolved` has the (directory, name) pairs for which the local state is
+    authoritative: without a local entry, the name does not exist. When names become unknown again, the set is replaced rather
+    than cleared, which lets loads in flight detect that they are stale.
+    """
 
     def __init__(self) -> None:
         self.rests: dict[int, Rest] = {}
@@ -46,19 +54,19 @@ class PartialDirectories:
         return self._weight > FILTERED_MAX
 
     def begin(self, ino: int, *, is_listed: bool) -> None:
-        """Mark a directory as partial. `is_listed`: the service has no other entries than the local state."""
+        """Mark a directory as partial. `is_listed` means that the local state has had all its entries until now."""
         if ino not in self.rests:
             self.rests[ino] = Rest(None if is_listed else 0)
             self._weight += _EMPTY_FILTER
 
     def end(self, ino: int) -> None:
-        """Forget a directory whose lease has ended. The caller moves the gate."""
+        """Forget a directory whose lease has ended. The caller must advance the gates of HeldDirectories."""
         if (rest := self.rests.pop(ino, None)) is not None:
             self._weight -= rest.weight
             self.forget_resolved()
 
     def forget_resolved(self) -> None:
-        """Forget which names were resolved. The caller moves the gate."""
+        """Forget which names were resolved. The caller must advance the gates of HeldDirectories."""
         self.resolved = set()
 
     def add_to_filter(self, ino: int, names: Sequence[bytes]) -> None:
@@ -74,8 +82,12 @@ class PartialDirectories:
         return rest is None or (ino, name) in self.resolved or (rest.list_after is None and name not in rest.names)
 
     def unknown(self, txn: ReadTxn, names: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
-        """Those of a change's names that it must load first. Resolves those with entries, because it may remove them."""
-        found = []
+        """Return the names that must be loaded before a change can use them.
+
+        Names that have a local entry are marked as resolved. The change may remove them, and a later load would otherwise bring
+        them back.
+        """
+        missing = []
         for ino, name in names:
             if ino not in self.rests or (ino, name) in self.resolved:
                 continue
@@ -83,5 +95,5 @@ class PartialDirectories:
                 self.resolved.add((ino, name))
                 self.rests[ino].used += 1
             elif not self.is_absent(ino, name):
-                found.append((ino, name))
-        return found
+                missing.append((ino, name))
+        return missing

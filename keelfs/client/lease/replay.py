@@ -1,17 +1,18 @@
 """Sends a journal's changes one by one after the service has refused one, and sets aside what it refuses again (invariant L7).
 
-    a name cannot be made       the inode gets another name. It keeps its number, so later changes of it apply as they are
+    a name cannot be created    the inode gets another name. It keeps its number, so later changes of it apply as they are
     contents cannot be changed  this and all later changes of the file go into a copy (files/set_aside.py)
-    a file could not be moved   or linked: no later change may remove or replace it at its old name
-    anything else               the change is left out, with a warning. It has no data
+    a rename or link fails      no later change may remove or replace the file at its old name
+    anything else               the change is skipped, with a warning. It has no data
 
 A change that was not applied may have been meant to keep others out of a file or a directory. That inode, with all below it,
 is *exposed*. The replay applies nothing that the program may have done in reliance on the change:
-- Writes to an exposed file go into a copy, also those that are still in the buffer.
-- Nothing moves into an exposed directory, and what lacks its protection does not move to another directory.
+- Writes to an exposed file go into a copy, including writes that are still in the buffer.
+- Nothing moves into an exposed directory, and an inode that may still protect an exposed inode does not move to another
+  directory.
 - No permissions are widened on the way to an exposed inode, or below it.
 
-Files are named at the end, because a later rename may still bring one to the place where its program wants it.
+Files are reported only at the end, because a later rename may still move a file to where its program wants it.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _log = get_logger(__name__)
 
 
 class Made(NamedTuple):
-    """A change that the mount has answered. `attr`, `name`: of the inode that it concerns, after the change."""
+    """A change that the mount has applied locally. `attr` and `name` describe the affected inode after the change."""
 
     request: pb.Request
     attr: bytes
@@ -61,66 +62,80 @@ class _Copy(NamedTuple):
 
 
 class JournalReplay:
-    """Replays a failed journal. `send` applies a change, or raises FsError. `affected`: inodes that lack some change."""
+    """Replays a failed journal.
+
+    `send` applies one change at the service, or raises FsError. `affected` collects the inodes for which a change was not
+    applied.
+    """
 
     def __init__(self, aside_files: SetAsideFiles, send: Callable[[pb.Request], Awaitable[None]]) -> None:
         self.affected: set[int] = set()
         self.why = ""
         self._aside_files = aside_files
         self._send = send
-        self._known = aside_files.names()
-        self._wanted: dict[int, Name] = {}  # where programs believe the inodes to be
-        self._real: dict[int, Name] = {}  # where some of them are instead
-        self._reasons: dict[int, str] = {}  # and why
+        self._known_names = aside_files.names()
+        self._intended_names: dict[int, Name] = {}  # where programs believe the inodes to be
+        self._actual_names: dict[int, Name] = {}  # where inodes are, if not at their intended name
+        self._reasons: dict[int, str] = {}  # why an inode did not get its intended name
         self._occupied: dict[Name, int] = {}  # the old names of inodes whose renames were not applied
         self._unlinked: set[int] = set()  # inodes that lack a name which their program has given them
         self._exposed: set[int] = set()  # inodes with a refused change that may have been meant to keep others out
-        self._shielding: set[int] = set()  # inodes whose place and permissions may be all that still protects one of those
+        # Inodes whose location and permissions may be an exposed inode's only protection.
+        self._shielding: set[int] = set()
         self._directories: set[int] = set()
         self._copies: dict[int, _Copy] = {}
         self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
 
-    async def change(self, made: Made) -> None:
+    async def change(self, local_change: Made) -> None:
         """Replay the journal's next change."""
-        request, attr = made.request, Attr(made.attr)
+        request, attr = local_change.request, Attr(local_change.attr)
         kind = request.WhichOneof("op") or ""
         message, ino = getattr(request, kind), attr.ino
         if stat.S_ISDIR(attr.fields.mode):
             self._directories.add(ino)
-        if kind in footprint.REMOVING and ino in self._real and self._wanted.get(ino) == (message.parent, message.name):
-            message.parent, message.name = self._real[ino]
-        await self._learn(ino, attr.fields.parent)
+        # If the inode got another name earlier in the replay, redirect the change there. The intended name may belong to
+        # another mount's file.
+        if (
+            kind in footprint.REMOVING
+            and ino in self._actual_names
+            and self._intended_names.get(ino) == (message.parent, message.name)
+        ):
+            message.parent, message.name = self._actual_names[ino]
+        await self._fetch_ancestors(ino, attr.fields.parent)
         if kind in _NAMING:
-            await self._name(request, kind, attr)
+            await self._replay_naming(request, kind, attr)
         elif kind in footprint.REMOVING:
-            await self._remove(request, kind, attr)
+            await self._replay_removal(request, kind, attr)
         else:
-            if made.name:
-                self._wanted.setdefault(ino, (attr.fields.parent, made.name))
-            await self._alter(request, kind, attr)
+            if local_change.name:
+                self._intended_names.setdefault(ino, (attr.fields.parent, local_change.name))
+            await self._replay_update(request, kind, attr)
 
     def forbids(self, request: pb.Request) -> bool:
-        """Whether a change whose caller still waits builds on one that was set aside."""
+        """Return whether a follower (journal.py) must fail, because it depends on a change that was set aside."""
         kind = request.WhichOneof("op") or ""
         if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
             return False
         message = getattr(request, kind)
-        astray = {self._wanted.get(ino) for ino in (*self._real, *self._copies)} | self._occupied.keys()
+        diverged_names = {self._intended_names.get(ino) for ino in (*self._actual_names, *self._copies)} | self._occupied.keys()
         inodes = footprint.inodes(kind, message)
         if any(map(self._is_exposed, (*inodes, *footprint.parents(kind, message)))):
             return True
         is_copied = not self._copies.keys().isdisjoint(inodes)
-        return is_copied or (kind in footprint.REMOVING and not astray.isdisjoint(footprint.names(kind, message)))
+        return is_copied or (kind in footprint.REMOVING and not diverged_names.isdisjoint(footprint.names(kind, message)))
 
     async def _try(self, request: pb.Request, kind: str) -> FsError | None:
-        """Send a change, unless it would destroy what a refused one has left in place. Returns why it was not applied."""
+        """Send a change, unless it would destroy a file that a refused change has left in place.
+
+        Return the error if the change was not applied, and otherwise None.
+        """
         if kind in footprint.REMOVING and (await self._hits_unmoved(request, kind) or await self._hits_unlinked(request, kind)):
             return FsError(errno.EIO, "the name belongs to a file that could not be moved away")
-        for left in reversed(range(TRIES)):
+        for tries_left in reversed(range(TRIES)):
             try:
                 await self._send(request)
             except FsError as error:
-                if error.errno != errno.EAGAIN or not left:
+                if error.errno != errno.EAGAIN or not tries_left:
                     return error
                 await asyncio.sleep(AGAIN_S)
             else:
@@ -130,61 +145,69 @@ class JournalReplay:
     async def _hits_unmoved(self, request: pb.Request, kind: str) -> bool:
         """Whether a change would remove a file that a refused rename left in place. The service cannot detect that."""
         names = footprint.names(kind, getattr(request, kind))
-        for name, meant in zip_longest(names, request.expected_inodes[: len(names)]):
-            ino = self._occupied.get(name, meant)
-            if ino is not None and ino != meant and await self._leads_to(name, ino):
+        for name, expected in zip_longest(names, request.expected_inodes[: len(names)]):
+            ino = self._occupied.get(name, expected)
+            if ino is not None and ino != expected and await self._resolves_to(name, ino):
                 return True
         return False
 
     async def _hits_unlinked(self, request: pb.Request, kind: str) -> bool:
-        """Whether a change would take the old name of a file whose link was refused. That name then counts as its place."""
+        """Return whether a change would remove the old name of a file whose new link was refused.
+
+        That could delete the file. If so, the old name is recorded as its actual location.
+        """
         name, victim = _last_name(request, kind), footprint.victim(request, kind)
-        if victim not in self._unlinked or not await self._leads_to(name, victim):
+        if victim not in self._unlinked or not await self._resolves_to(name, victim):
             return False
-        self._real[victim], self._occupied[name] = name, victim
+        self._actual_names[victim], self._occupied[name] = name, victim
         return True
 
     async def _note_unmoved(self, request: pb.Request) -> dict[Name, int]:
-        """Record and return the names that a refused rename should have taken from their inodes."""
+        """Record and return the names that a refused rename has left in place, with their inodes."""
         moved = request.expected_inodes[: 2 if request.rename.flags & RENAME_EXCHANGE else 1]
-        kept = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
-        self._occupied |= kept
-        self._exposed.update(kept.values())
-        for parent, _ in kept if request.rename.parent != request.rename.parent2 else ():
-            await self._learn(parent)
-            self._shielding.update(self._way_up(parent))
-        return kept
+        unmoved = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
+        self._occupied |= unmoved
+        # The rename may have been meant to hide these inodes, for example in a private directory.
+        self._exposed.update(unmoved.values())
+        for parent, _ in unmoved if request.rename.parent != request.rename.parent2 else ():
+            await self._fetch_ancestors(parent)
+            self._shielding.update(self._ancestry(parent))
+        return unmoved
 
-    def _way_up(self, ino: int, parent: int = 0) -> list[int]:
-        """The inode and the directories above it, as far as they are known. `parent`: its directory, if the caller knows it."""
-        way: dict[int, None] = {}
-        while ino and ino not in way:
-            way[ino] = None
-            ino, parent = parent or (self._wanted.get(ino) or self._known.get(ino) or (0,))[0], 0
-        return list(way)
+    def _ancestry(self, ino: int, parent: int = 0) -> list[int]:
+        """Return the inode and its ancestors, as far as they are known. `parent` is its directory, if the caller knows it."""
+        ancestry: dict[int, None] = {}
+        while ino and ino not in ancestry:
+            ancestry[ino] = None
+            if parent:
+                ino, parent = parent, 0
+            else:
+                name = self._intended_names.get(ino) or self._known_names.get(ino)
+                ino = name[0] if name else 0
+        return list(ancestry)
 
-    async def _learn(self, ino: int, parent: int = 0) -> None:
-        """Ask the service for the directories above an inode that `_is_exposed` would not find."""
-        asked = {self._aside_files.meta.root}
-        while self._exposed and (top := self._way_up(ino, parent)[-1]) not in asked:
-            asked.add(top)
-            await self._aside_files.learn(self._known, top)
+    async def _fetch_ancestors(self, ino: int, parent: int = 0) -> None:
+        """Fetch the unknown ancestors of an inode from the service. Without them, `_is_exposed` would assume the worst."""
+        visited = {self._aside_files.meta.root}
+        while self._exposed and (top := self._ancestry(ino, parent)[-1]) not in visited:
+            visited.add(top)
+            await self._aside_files.learn(self._known_names, top)
 
     def _is_exposed(self, ino: int, parent: int = 0) -> bool:
-        """Whether a change of the inode, or of a directory above it, was not applied. True if that is not known."""
+        """Return whether the inode or one of its ancestors is exposed. Unknown ancestors count as exposed."""
         if not (self._exposed and ino):
             return False
-        way = self._way_up(ino, parent)
-        return self._aside_files.meta.root not in way or not self._exposed.isdisjoint(way)
+        ancestry = self._ancestry(ino, parent)
+        return self._aside_files.meta.root not in ancestry or not self._exposed.isdisjoint(ancestry)
 
     def _is_file_exposed(self, attr: Attr) -> bool:
-        """Whether a file is exposed (`_is_exposed`). If it has several names, any of them may be."""
+        """Return whether a file is exposed. A file with several names is assumed to be, as soon as any inode is exposed."""
         if attr.fields.nlink != 1 and not stat.S_ISDIR(attr.fields.mode):
             return attr.ino in self._exposed or bool(self._exposed and attr.fields.nlink)
         return self._is_exposed(attr.ino, attr.fields.parent)
 
     async def _exposes(self, request: pb.Request, kind: str, ino: int) -> bool:
-        """Whether a rename or a link would bring something within reach of those whom a refused change should keep out."""
+        """Return whether a rename or link could give access to users whom a refused change was meant to keep out."""
         if kind == "link":
             moves = [(ino, request.link.parent)]
         elif kind == "rename" and request.rename.parent != request.rename.parent2:
@@ -194,87 +217,102 @@ class JournalReplay:
         else:
             return False
         for _, directory in moves:
-            await self._learn(directory)
+            await self._fetch_ancestors(directory)
         return any(moved in self._shielding or self._is_exposed(directory) for moved, directory in moves)
 
-    async def _leave_out(self, kind: str, attr: Attr, error: FsError) -> None:
-        """Give up a change without data. Any but a link may have been meant to keep others out, so its inode is exposed."""
-        name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, unknown_name(attr.ino))
-        path = self._aside_files.path(name, self._known | self._wanted)
+    async def _skip(self, kind: str, attr: Attr, error: FsError) -> None:
+        """Skip a refused change that has no data, with a warning.
+
+        Any change but a link may have been meant to keep others out, so its inode becomes exposed.
+        """
+        name = self._intended_names.get(attr.ino) or self._known_names.get(attr.ino) or (0, unknown_name(attr.ino))
+        path = self._aside_files.path(name, self._known_names | self._intended_names)
         if kind != "link":
             self._exposed.add(attr.ino)
-            await self._learn(attr.ino, attr.fields.parent)
-            self._shielding.update(self._way_up(attr.ino, attr.fields.parent))
-        _log.warning("a change without data was not applied", change=kind, path=path, why=self._note(attr, error))
+            await self._fetch_ancestors(attr.ino, attr.fields.parent)
+            self._shielding.update(self._ancestry(attr.ino, attr.fields.parent))
+        _log.warning("a change without data was not applied", change=kind, path=path, why=self._record_refusal(attr, error))
 
-    def _note(self, attr: Attr, error: FsError) -> str:
-        """Have an fsync of the inode, or of its directory, report a refusal. Returns the reason."""
+    def _record_refusal(self, attr: Attr, error: FsError) -> str:
+        """Record a refusal, so that an fsync of the inode or its directory reports it. Return the reason."""
         self.affected.update((attr.ino, attr.fields.parent))
         self.why = error.detail or str(error)
         return self.why
 
     # --- names ---
 
-    async def _name(self, request: pb.Request, kind: str, attr: Attr) -> None:
+    async def _replay_naming(self, request: pb.Request, kind: str, attr: Attr) -> None:
         """Replay a change that gives an inode a name."""
-        ino, wanted = attr.ino, _last_name(request, kind)
-        if ino in self._copies:  # the name must not lead to what the volume has of the file
-            self._wanted[ino] = wanted
-            self.affected.add(wanted[0])
+        ino, intended = attr.ino, _last_name(request, kind)
+        # The file's new contents are in a copy. Applying this change would publish its stale contents under the new name.
+        if ino in self._copies:
+            self._intended_names[ino] = intended
+            self.affected.add(intended[0])
             await self._note_unmoved(request)
             return
         self._forget_if_in_place(footprint.victim(request, kind))
         error = _EXPOSED if await self._exposes(request, kind, ino) else await self._try(request, kind)
         if error is None:
-            if kind != "link" or ino not in self._real:
-                self._wanted[ino] = wanted
-                self._real.pop(ino, None)
+            if kind != "link" or ino not in self._actual_names:
+                self._intended_names[ino] = intended
+                self._actual_names.pop(ino, None)
         elif request.rename.flags & RENAME_EXCHANGE:
             await self._refuse_exchange(request, attr, error)
         else:
-            self._wanted[ino], self._reasons[ino] = wanted, self._note(attr, error)
+            self._intended_names[ino], self._reasons[ino] = intended, self._record_refusal(attr, error)
             await self._rescue(request, kind, attr, error)
 
     async def _rescue(self, request: pb.Request, kind: str, attr: Attr, error: FsError) -> None:
-        """Keep an inode whose name was refused: under another name, in a copy, or at its old name. The program was told long
-        ago that the change succeeded, so it is left out only if none of these is possible."""
+        """Preserve an inode whose name was refused: under another name, in a copy, or at its old name.
+
+        The program's call has already succeeded, so the change is skipped only if none of these is possible.
+        """
         message, ino = getattr(request, kind), attr.ino
-        real = None if error is _EXPOSED else await self._name_aside(request, kind, attr)
-        if real is not None:
-            self._real[ino] = real
+        actual = None if error is _EXPOSED else await self._name_aside(request, kind, attr)
+        if actual is not None:
+            self._actual_names[ino] = actual
         elif kind in footprint.CREATING and (kind == "symlink" or stat.S_ISREG(attr.fields.mode)):
-            draft = await self._copy(attr, error, 0)
-            if kind == "symlink":  # the copy is a file with its target
-                draft.size = len(target := message.target)
-                draft.put(0, draft.size, [DraftPiece(0, draft.size, 0, lambda off, length: _part(target, off, length))])
-        elif kind == "rename" and await self._leads_to((message.parent, message.name), ino):
-            self._real[ino] = (message.parent, message.name)
+            draft = await self._begin_copy(attr, error, 0)
+            if kind == "symlink":  # the copy is a regular file that contains the link's target
+                target = message.target
+                draft.size = len(target)
+                draft.put(0, draft.size, [DraftPiece(0, draft.size, 0, lambda off, length: _read_range(target, off, length))])
+        elif kind == "rename" and await self._resolves_to((message.parent, message.name), ino):
+            self._actual_names[ino] = (message.parent, message.name)
             await self._note_unmoved(request)
         else:
             if kind == "link":
                 self._unlinked.add(ino)
             else:
-                self._real.pop(ino, None)
-            await self._leave_out(kind, attr, error)
+                self._actual_names.pop(ino, None)
+            await self._skip(kind, attr, error)
 
     async def _refuse_exchange(self, request: pb.Request, attr: Attr, error: FsError) -> None:
         """Report a refused exchange. Either file may have the new data, so both stay where they are."""
-        aside_files, names, why = self._aside_files, self._known | self._wanted, self._note(attr, error)
-        kept = await self._note_unmoved(request)
-        for (real, ino), wanted in zip(kept.items(), reversed(kept), strict=True):
-            if await self._leads_to(real, ino):
-                aside_files.listed.add(aside_files.path(wanted, names), aside_files.place(real, names | self._real), why)
+        aside_files = self._aside_files
+        names = self._known_names | self._intended_names
+        reason = self._record_refusal(attr, error)
+        unmoved = await self._note_unmoved(request)
+        for (actual, ino), intended in zip(unmoved.items(), reversed(unmoved), strict=True):
+            if await self._resolves_to(actual, ino):
+                aside_files.listed.add(
+                    aside_files.path(intended, names), aside_files.place(actual, names | self._actual_names), reason
+                )
 
     def _forget_if_in_place(self, ino: int) -> None:
-        """Forget the wanted name of an inode that a rename is about to replace, if the inode is at that name."""
-        if ino not in self._real and ino not in self._copies and ino not in self._unlinked:
-            self._wanted.pop(ino, None)
+        """Forget the intended name of an inode that a rename is about to replace, if the inode really has that name."""
+        if ino not in self._actual_names and ino not in self._copies and ino not in self._unlinked:
+            self._intended_names.pop(ino, None)
 
     async def _name_aside(self, request: pb.Request, kind: str, attr: Attr) -> Name | None:
-        """Send a change again with another name, and then in a private directory. Returns the name that the inode has got."""
+        """Retry a change with a set-aside name, first in the same directory and then in a private directory.
+
+        Return the name that the inode now has, or None on failure.
+        """
         message = getattr(request, kind)
-        parent, name = self._wanted[attr.ino][0], name_aside(self._wanted[attr.ino][1])
+        parent, name = self._intended_names[attr.ino][0], name_aside(self._intended_names[attr.ino][1])
         if kind == "rename":
+            # The new target does not exist, so the rename must neither replace an inode nor expect one there.
             message.name2, message.flags = name, RENAME_NOREPLACE
             del request.expected_inodes[1:]
         else:
@@ -282,33 +320,37 @@ class JournalReplay:
         error = await self._try(request, kind)
         if error is not None and error.errno in (errno.ENOENT, errno.EDQUOT) and kind in footprint.CREATING:
             try:
-                creator = pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid, skip_checks=True)  # can enter the directory
+                # The directory must belong to the file's creator, who could not enter it otherwise.
+                creator = pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid, skip_checks=True)
                 parent = message.parent = await self._aside_files.private_directory(creator)
             except FsError:
                 return None
             error = await self._try(request, kind)
         return (parent, name) if error is None else None
 
-    async def _leads_to(self, name: Name, ino: int) -> bool:
+    async def _resolves_to(self, name: Name, ino: int) -> bool:
         try:
             return Attr((await self._aside_files.ask(lookup=pb.Lookup(parent=name[0], name=name[1]))).attr).ino == ino
         except FsError:
             return False
 
-    async def _remove(self, request: pb.Request, kind: str, attr: Attr) -> None:
+    async def _replay_removal(self, request: pb.Request, kind: str, attr: Attr) -> None:
         """Replay an unlink or an rmdir. A name that is gone already is no loss."""
-        ino, error = attr.ino, await self._try(request, kind)
+        ino = attr.ino
+        error = await self._try(request, kind)
         if error is not None and error.errno != errno.ENOENT:
-            self._wanted.setdefault(ino, _last_name(request, kind))
-            await self._leave_out(kind, attr, error)
+            self._intended_names.setdefault(ino, _last_name(request, kind))
+            await self._skip(kind, attr, error)
         if error is None and not attr.fields.nlink and ino not in self._copies:
-            self._wanted.pop(ino, None)
-            self._real.pop(ino, None)
+            self._intended_names.pop(ino, None)
+            self._actual_names.pop(ino, None)
 
     # --- contents and attributes ---
 
-    async def _alter(self, request: pb.Request, kind: str, attr: Attr) -> None:
-        """Replay a change of contents or attributes. From the first refused data on, a file's changes go into its copy."""
+    async def _replay_update(self, request: pb.Request, kind: str, attr: Attr) -> None:
+        """Replay a change of contents or attributes. Once a write is refused, all later changes of the file go into
+        its copy.
+        """
         copy = self._copies.get(attr.ino)
         first = self._give_pack_an_owner(request.commit_slices) if kind == "commit_slices" else None
         if copy is not None:
@@ -323,10 +365,14 @@ class JournalReplay:
             if error is None:
                 return
             if not has_data:
-                await self._leave_out(kind, attr, error)
+                await self._skip(kind, attr, error)
                 return
+            # `attr` has the size after the change. A collapse needs the longer contents from before, or the copy would lose its
+            # end.
             is_collapse = kind == "fallocate" and request.fallocate.mode == COLLAPSE_RANGE
-            draft = await self._copy(attr, error, attr.fields.size + (request.fallocate.length if is_collapse else 0))
+            draft = await self._begin_copy(attr, error, attr.fields.size + (request.fallocate.length if is_collapse else 0))
+        # This commit would have given its pack an owner. The pack's next commit must do that instead, or it would be refused
+        # too (invariant L5).
         if first is not None:
             self._ownerless[first.slice] = first.digests
         self._write(draft, request, kind)
@@ -349,17 +395,21 @@ class JournalReplay:
         return bool(change.mode & ~mode & (stat.S_IRWXG | stat.S_IRWXO))
 
     def _give_pack_an_owner(self, commit: pb.CommitSlices) -> pb.NewSlice | None:
-        """Let a commit replace its pack's first one, if that was refused. Returns its slice if it is the first."""
+        """Make a commit the first of its pack, if the original first commit was refused.
+
+        Return the commit's first slice if the commit gives a stored slice its owner, and otherwise None.
+        """
         first = commit.slices[0] if commit.slices else None
         if first is not None and first.slice in self._ownerless:
             first.digests = self._ownerless.pop(first.slice)
-            for one in commit.slices:
-                one.joins = False
+            for new_slice in commit.slices:
+                new_slice.joins = False
         return first if first is not None and first.slice and not first.joins and not first.data else None
 
-    async def _copy(self, attr: Attr, error: FsError, size: int) -> Draft:
+    async def _begin_copy(self, attr: Attr, error: FsError, size: int) -> Draft:
+        # Stop the open file's commits. Its buffered writes build on the refused change, so they belong in the copy too.
         file = self._aside_files.files.suspend(attr.ino)
-        draft = await self._aside_files.draft(attr, self._note(attr, error), size)
+        draft = await self._aside_files.draft(attr, self._record_refusal(attr, error), size)
         self._copies[attr.ino] = _Copy(draft, file)
         return draft
 
@@ -377,47 +427,47 @@ class JournalReplay:
         else:
             assert kind not in footprint.WRITING, f"the copy would lack what {kind} has written"
 
-    # --- the end ---
+    # --- finishing ---
 
     async def finish(self) -> None:
-        """Make the copies, and name every file that is not where its program has put it."""
+        """Write the copies, and report every file that is not where its program has put it."""
         await self._copy_buffered()
-        aside_files, wanted = self._aside_files, self._known | self._wanted
-        for ino in (*self._copies, *self._real):
-            await aside_files.learn(wanted, ino, self._copies[ino].draft.attr.fields.parent if ino in self._copies else 0)
-        real = wanted | self._real
+        aside_files, intended = self._aside_files, self._known_names | self._intended_names
+        for ino in (*self._copies, *self._actual_names):
+            await aside_files.learn(intended, ino, self._copies[ino].draft.attr.fields.parent if ino in self._copies else 0)
+        actual = intended | self._actual_names
         for ino, (draft, file) in self._copies.items():
             try:
-                await aside_files.keep(draft, wanted.get(ino, (0, unknown_name(ino))), wanted, real, file)
+                await aside_files.keep(draft, intended.get(ino, (0, unknown_name(ino))), intended, actual, file)
             finally:
                 if file is not None:
                     aside_files.files.resume(file)
-        for ino, name in self._wanted.items() if self._real else ():
-            why = self._reason(ino, wanted)
-            if why and ino not in self._copies and (ino in self._real or ino not in self._directories):
+        for ino, name in self._intended_names.items() if self._actual_names else ():
+            reason = self._reason(ino, intended)
+            if reason and ino not in self._copies and (ino in self._actual_names or ino not in self._directories):
                 self.affected.add(ino)
-                aside_files.listed.add(aside_files.path(name, wanted), aside_files.place(real[ino], real), why)
+                aside_files.listed.add(aside_files.path(name, intended), aside_files.place(actual[ino], actual), reason)
 
     async def _copy_buffered(self) -> None:
         """Begin a copy of each exposed file that has written data in the buffer."""
         for file in self._aside_files.files.written() if self._exposed else ():
-            await self._learn(file.ino, file.attr.fields.parent)
+            await self._fetch_ancestors(file.ino, file.attr.fields.parent)
             if file.dirty and file.ino not in self._copies and self._is_file_exposed(file.attr):
-                await self._copy(file.attr, _EXPOSED, min(file.data.size, file.attr.fields.size))
+                await self._begin_copy(file.attr, _EXPOSED, min(file.data.size, file.attr.fields.size))
 
     def _reason(self, ino: int, names: dict[int, Name]) -> str:
-        """Why the inode or a directory above it has another name; empty if none has."""
+        """Return why the inode or one of its ancestors did not get its intended name, or "" if all of them did."""
         seen = set()
-        while ino not in self._real and ino in names and ino not in seen:
+        while ino not in self._actual_names and ino in names and ino not in seen:
             seen.add(ino)
             ino = names[ino][0]
-        return self._reasons[ino] if ino in self._real else ""
+        return self._reasons[ino] if ino in self._actual_names else ""
 
 
 def _last_name(request: pb.Request, kind: str) -> Name:
-    """The name that a change makes or removes. Of a rename: the target."""
+    """Return the name that a change creates or removes. For a rename, that is the target."""
     return footprint.names(kind, getattr(request, kind))[-1]
 
 
-async def _part(data: bytes, off: int, length: int) -> bytes:
+async def _read_range(data: bytes, off: int, length: int) -> bytes:
     return data[off : off + length]

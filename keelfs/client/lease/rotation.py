@@ -24,17 +24,21 @@ from keelfs.client.lease.link import SessionLink
 from keelfs.protos import meta_pb2 as pb
 
 QUANTUM_S: Final = 0.4
-#: The rate without a lease is measured over so many changes. The mount joins if it waited for them this fraction of the time.
+#: The rate without a lease is measured over SAMPLE_CHANGES changes. The mount joins a rotation if it spent more than
+#: _WAITING_FRACTION of that time waiting for their answers.
 SAMPLE_CHANGES: Final = 12
 _WAITING_FRACTION: Final = 0.2
 #: A mount that sends no request and makes no change for this long has finished.
 _IDLE_S: Final = 0.04
-_KNOWN_MAX: Final = 1024
+_SAMPLES_MAX: Final = 1024
 
 
 @dataclass(slots=True)
 class _Sample:
-    """The last changes in a directory that the service has decided. `previous_s`: how long the sample before took."""
+    """Timings of the latest changes that the service has decided in one directory.
+
+    `previous_s` is the duration of the previous sample.
+    """
 
     changes: int = 0
     began_s: float = 0.0
@@ -44,8 +48,11 @@ class _Sample:
 
 
 class Rotation:
-    """A mount's part in at most one rotation. `directory`: 0 if it is in none. `changes`: in that directory during this
-    round; the router adds the local ones. Times are those of the event loop."""
+    """A mount's participation in at most one rotation. Times are on the event loop's clock.
+
+    `directory` is the rotating directory, or 0. `changes` counts the changes in it during this round; the router adds the local
+    ones.
+    """
 
     def __init__(self, link: SessionLink) -> None:
         self.directory = 0
@@ -54,27 +61,28 @@ class Rotation:
         self._queued: asyncio.Future[pb.Response] | None = None  # the last request for a quantum
         self._link = link
         self._clock = asyncio.get_running_loop().time
-        self._known: Recent[int, _Sample] = Recent(_KNOWN_MAX)
+        self._samples: Recent[int, _Sample] = Recent(_SAMPLES_MAX)
         self._tasks = BackgroundTasks()
         link.events.is_rotating.subscribe(lambda ino: ino == self.directory)
         link.events.session_ended.subscribe(lambda _: self.stop())
 
     def changed_elsewhere(self, ino: int, *, overlaps: bool) -> None:
-        """Note that another mount changes the directory. `overlaps`: a change of this mount is under way.
+        """Record that another mount has changed the directory. `overlaps` means that a change of this mount is in flight.
 
         Mounts that only alternate gain nothing from a rotation, so contention begins with an overlap. After that every
-        notification counts, because many arrive between two changes even of a busy mount."""
-        if (sample := self._known.get(ino)) is not None and (overlaps or sample.contended_until_s > -math.inf):
+        notification counts, because even on a busy mount many arrive between two changes.
+        """
+        if (sample := self._samples.get(ino)) is not None and (overlaps or sample.contended_until_s > -math.inf):
             sample.contended_until_s = self._clock() + QUIET_S
 
     def count_remote_change(self, ino: int, sent_s: float) -> None:
-        """Count a change of names that the service has decided, and join the directory's rotation if that may pay."""
+        """Count a change of names that the service has decided, and join the directory's rotation if that may be faster."""
         if self.directory:
             self.changes += ino == self.directory
             return
-        now_s, sample = self._clock(), self._known.get(ino)
+        now_s, sample = self._clock(), self._samples.get(ino)
         if sample is None:
-            self._known.put(ino, sample := _Sample())
+            self._samples.put(ino, sample := _Sample())
         if not sample.changes:
             sample.began_s, sample.waited_s = sent_s, 0.0
         sample.changes += 1
@@ -82,7 +90,7 @@ class Rotation:
         if sample.changes < SAMPLE_CHANGES:
             return
         sample.changes = 0
-        # The faster of two samples counts. Compared with one that includes a stall, every round would seem to pay.
+        # Use the faster of two samples as the baseline. Against a sample that includes a stall, every round would seem fast.
         elapsed_s = now_s - sample.began_s
         shorter_s, sample.previous_s = min(elapsed_s, sample.previous_s), elapsed_s
         if not shorter_s or now_s >= sample.contended_until_s:
@@ -92,14 +100,17 @@ class Rotation:
             self._tasks.start(self._take_part(shorter_s / SAMPLE_CHANGES))
 
     async def await_quantum(self) -> bool:
-        """Wait while the mount is in the queue, and return whether it has the quantum. A create must not wait at the leader: an
-        open in flight holds back the session's releases, and soon all its requests (session/session.py)."""
+        """Wait while the mount is in the queue, and return whether it has the quantum.
+
+        Changes wait here rather than at the leader. A create that waited there would be an open in flight, which holds back the
+        session's releases, and soon all its requests (session/session.py).
+        """
         if self._queued is not None and not self.has_quantum:
             await asyncio.wait([self._queued])
         return self.has_quantum
 
     def stop(self) -> None:
-        """Leave without a request, because the stream has ended."""
+        """Leave the rotation without notifying the leader, because the stream has ended."""
         self._tasks.cancel()
         self.directory, self.has_quantum = 0, False
 
@@ -111,10 +122,10 @@ class Rotation:
         return not any(self._link.events.caches_names.ask(ino))
 
     async def _take_part(self, unleased_s: float) -> None:
-        """Go through rounds while they pay. `unleased_s`: the time for each change without a lease."""
+        """Take part in rounds while that is faster than working without a lease, at `unleased_s` per change."""
         with contextlib.suppress(FsError):  # the leader ends an overdue quantum by itself
-            was_ever_faster, goes_on = False, True
-            while goes_on:
+            was_ever_faster, should_continue = False, True
+            while should_continue:
                 began_s, self.changes = self._clock(), 0
                 self._queued = self._ask(pb.RotateLease.ENQUEUE)
                 members = (await self._queued).rotation_size
@@ -123,14 +134,17 @@ class Rotation:
                 is_busy = await self._use_quantum()
                 is_faster = self.changes * unleased_s > self._clock() - began_s
                 was_ever_faster |= is_faster
-                goes_on = is_faster and is_busy and self._may_wait(self.directory)
-            if members:  # one slow round may be chance: the mount joins again, and gives up if that round is slow too
+                should_continue = is_faster and is_busy and self._may_wait(self.directory)
+            # One slow round may be chance. After LEAVE the mount can join again, and it gives up if that round is slow too.
+            if members:
                 await self._ask(pb.RotateLease.LEAVE if was_ever_faster else pb.RotateLease.GIVE_UP)
         self.directory = 0
 
     async def _use_quantum(self) -> bool:
-        """Let changes ask for the lease during one quantum. False: they have stopped before its end."""
-        self.has_quantum, is_busy, ends_s = True, True, self._clock() + QUANTUM_S
+        """Let changes request the lease for one quantum. Return False if the mount became idle before the quantum was over."""
+        self.has_quantum = True
+        is_busy = True
+        ends_s = self._clock() + QUANTUM_S
         while is_busy and self._clock() < ends_s:
             before = self._activity()
             await asyncio.sleep(_IDLE_S)
@@ -142,5 +156,5 @@ class Rotation:
         return self.changes, self._link.session.last_id
 
     def _ask(self, action: pb.RotateLease.Action.ValueType) -> asyncio.Future[pb.Response]:
-        asked = pb.RotateLease(ino=self.directory, action=action)
-        return self._link.sender.send(pb.Request(rotate_lease=asked), change=False)
+        rotate = pb.RotateLease(ino=self.directory, action=action)
+        return self._link.sender.send(pb.Request(rotate_lease=rotate), change=False)

@@ -57,7 +57,8 @@ class Router:
         self.state = self.held.state
         self.journal = self.held.journal
         self.leased = self.state.inodes
-        #: Gets each local change before the journal does, with its answer, and whether it may have to wait there.
+        #: Called with each local change before it enters the journal: the request, its response, and whether it may be queued
+        #: there.
         self.on_change: Callable[[pb.Request, pb.Response, bool], None] | None = None
         self._link = link
         self._loop = asyncio.get_running_loop()
@@ -108,45 +109,49 @@ class Router:
     def read(self, request: pb.Request) -> _Answer:
         kind = request.WhichOneof("op") or ""
         message = getattr(request, kind, None)
-        tick = self.held.departures.tick  # now, because the request may wait for the journal before it is sent
+        # Take the tick now: an inode can leave the local state while the request waits for the journal.
+        tick = self.held.departures.tick
         if local_reads.sums_up(kind, message):
+            # Any local change may affect the answer, so the service must have the whole journal first.
             return self.journal.after(self.journal.last, partial(self._ask, request, tick))
         if kind not in footprint.FIELDS:
             return self._link.sender.send(request, change=False)
         ino = getattr(message, SUBJECTS[kind])
-        answer = self._read_here(kind, message) if ino in self.state.inodes else None
-        answer = answer or self.journal.after(self._needed(ino, request), partial(self._ask, request, tick))
+        answer = self._read_locally(kind, message) if ino in self.state.inodes else None
+        answer = answer or self.journal.after(self._required_version(ino, request), partial(self._ask, request, tick))
         if kind == "reserve_quota" and request.reserve_quota.renews:
             self.held.report_after(answer)
         return answer
 
-    def _needed(self, ino: int, request: pb.Request) -> int:
-        """The change up to which the service must have the journal before it can answer a read of this inode.
+    def _required_version(self, ino: int, request: pb.Request) -> int:
+        """Return the version up to which the service must have the journal before it can answer a read of this inode.
 
-        Changes are numbered by the version that they give to inodes. Say change 7 writes `a`, change 8 removes `b`, and change
-        9 creates `c`. To read `a` at the service, 7 must be there. `b` has left the local state, so it needs the gate, which is
-        8. Neither read waits for 9.
+        Changes are numbered by the version that they give to inodes. Suppose change 7 writes `a`, change 8 removes `b`, and
+        change 9 creates `c`. To read `a`, the service needs change 7. `b` has left the local state, so a read of it waits for
+        the gate, which is 8. Neither read waits for 9.
         """
         if ino not in self.state.inodes:
             return self.held.live_gate if ino in self.state.subdirectories else self.held.gate
-        changed = min(self.state.inode(ino).version, self.journal.last)
+        last_change = min(self.state.inode(ino).version, self.journal.last)
         if not request.HasField("lookup"):
-            return max(self.held.gate, changed) if request.HasField("readdir") else changed
-        # The name leads to an inode that is not here. Only these two also depend on newer changes.
-        return max(self.held.gate, changed) if request.lookup.name in (b"..", trash.NAME) else self.held.live_gate
+            return max(self.held.gate, last_change) if request.HasField("readdir") else last_change
+        # The name resolves to an inode outside the local state. Only ".." and the trash also depend on changes after
+        # `live_gate`.
+        return max(self.held.gate, last_change) if request.lookup.name in (b"..", trash.NAME) else self.held.live_gate
 
-    def _read_here(self, kind: str, message: Any) -> _Answer | None:
-        """None: only the service has the answer."""
-        answer = local_reads.ANSWERS.get(kind)
-        if answer is None or (kind == "read_slices" and message.owners):  # compaction needs the packs, which are not here
+    def _read_locally(self, kind: str, message: Any) -> _Answer | None:
+        """Answer a read from the local state, or return None if only the service can answer it."""
+        handler = local_reads.ANSWERS.get(kind)
+        if handler is None or (kind == "read_slices" and message.owners):  # compaction needs the packs, which are not here
             return None
         if kind == "readdir" and (message.ino in self.state.partial.rests or message.HasField("from_name")):
             return None
         if kind == "read_slices" and message.ino in self.state.in_trash:
             return None
         try:
-            response = answer(self.state.store, message)
+            response = handler(self.state.store, message)
         except errors.FsError as refusal:
+            # In a partial directory, a missing entry may just not be loaded. ENOENT would hide a file that exists.
             if (
                 kind == "lookup"
                 and refusal.errno == errno.ENOENT
@@ -155,16 +160,20 @@ class Router:
                 return None
             return self._refused(refusal.errno, refusal.detail)
         except errors.CorruptState:
+            # The read needs a record that is not in the local state (local_reads.py).
             return None
         if kind == "open" or (kind == "lookup" and message.hold):
-            if (ino := Attr(response.attr).ino) in self.state.in_trash:  # the service deletes it unless it knows of the open
+            # The service evicts files from the trash even under a lease. It must see the open, or it could delete an open file.
+            if (ino := Attr(response.attr).ino) in self.state.in_trash:
                 return None
+            # The session adds holds only for the service's answers. Without one, the file would not be reported as open when it
+            # leaves the local state.
             self._link.session.hold(ino)
         return self._done(response)
 
     def _ask(self, request: pb.Request, tick: int) -> _Answer:
         answer = self._link.sender.send(request, change=False)
-        answer.add_done_callback(partial(self._correct, tick))
+        answer.add_done_callback(partial(self._overlay_local_attrs, tick))
         if request.HasField("readdir"):
             answer.add_done_callback(self._note_trash)
         return answer
@@ -174,29 +183,33 @@ class Router:
         if attr is not None and attr.inode_flags & TRASH:
             self.held.note_trash_listing(attr.ino)
 
-    def _correct(self, tick: int, answer: _Answer) -> None:
-        """Replace the attributes of local inodes in an answer: the service may not have the newest ones.
+    def _overlay_local_attrs(self, tick: int, answer: _Answer) -> None:
+        """Replace the attributes of leased inodes in an answer with their local attributes, which may be newer.
 
-        The same goes for an inode that has left the local state since the request was made, at `tick`. Nothing here can replace
-        its attributes, so they must not be cached. Their version would not keep them out: the service's copy of a change can
-        have a higher one than later local changes.
+        The answer may also be stale for an inode that has left the local state since the request was made, at `tick`. There are
+        no local attributes for such an inode, so it is invalidated to keep the answer out of the caches. Comparing versions
+        would not work: the service's copy of a change can have a higher version than later local changes.
         """
         departures = self.held.departures
         if answer.cancelled() or answer.exception() is not None or (not self.state.inodes and tick == departures.tick):
             return
         response = answer.result()
-        places: list[pb.Response | pb.DirEntry] = [response, *response.entries]
-        for place in places:
-            ino = int.from_bytes(place.attr[:8], "little")
+        messages: list[pb.Response | pb.DirEntry] = [response, *response.entries]
+        for message in messages:
+            ino = int.from_bytes(message.attr[:8], "little")
             if ino in self.state.inodes:
-                place.attr = local_reads.attr_of(self.state.inode(ino))
-                place.ClearField("first_chunk")  # it would count as the contents that belong to these attributes
+                message.attr = local_reads.attr_of(self.state.inode(ino))
+                message.ClearField("first_chunk")  # stale contents would be cached under the newer attributes
             elif ino and departures.hit(ino, tick):
                 self.held.invalidate(ino)
 
     # --- changes ---
 
     def change(self, request: pb.Request, *, may_acquire: bool = True) -> _Answer:
+        """Apply a change locally if leases cover it, and otherwise send it to the service.
+
+        A change that has to wait starts over here afterwards, because leases may have been granted or recalled meanwhile.
+        """
         kind = request.WhichOneof("op") or ""
         if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
             return self._pass_through(request, kind)
@@ -209,12 +222,12 @@ class Router:
             if waiting:
                 return asyncio.ensure_future(self._after_acquiring(waiting, request))
         elif (cost_bytes := self._local_cost(kind, message, named, subdirectories)) is not None:
-            answer = self._change_here(request, kind, cost_bytes, named)
+            answer = self._change_locally(request, kind, cost_bytes, named)
             if answer is not None:
                 return answer
         elif state.lacks(kind, message):
             return asyncio.ensure_future(self._after_fetching(request, kind, named))
-        return self._change_there(request, kind, named)
+        return self._change_remotely(request, kind, named)
 
     def commit_here(self, request: pb.Request) -> pb.Response | None:
         named = [request.commit_slices.ino]
@@ -223,11 +236,11 @@ class Router:
         cost_bytes = self._local_cost("commit_slices", request.commit_slices, named, [])
         try:
             return None if cost_bytes is None else self._apply(request, "commit_slices", cost_bytes, named)
-        except (errors.FsError, *errors.DETERMINISTIC):  # `change` meets the same error, and deals with it
+        except (errors.FsError, *errors.DETERMINISTIC):  # the caller falls back to `change`, which handles the error
             return None
 
     def _acquire(self, kind: str, directories: list[int], named: list[int]) -> list[asyncio.Task[None]]:
-        """Ask for those of a change's directories that are worth it. Returns what the change has to wait for."""
+        """Request the worthwhile leases on a change's directories. Return the acquisitions that the change must wait for."""
         held = self.held
         missing = set(directories) - self.state.inodes
         for ino in missing - held.acquiring.keys():
@@ -235,44 +248,54 @@ class Router:
         return [held.acquiring[ino] for ino in named if ino in held.acquiring]
 
     async def _after_acquiring(self, waiting: list[asyncio.Task[None]], request: pb.Request) -> pb.Response:
-        held = len(self.state.directories)
+        leases_before = len(self.state.directories)
         await asyncio.wait(waiting)
-        # A new lease may show that the change needs a subdirectory as well.
-        return await self.change(request, may_acquire=len(self.state.directories) > held)
+        # A new lease may show that the change needs a subdirectory as well. Without a new lease, do not ask again, or the
+        # change could keep waiting for leases that are refused.
+        return await self.change(request, may_acquire=len(self.state.directories) > leases_before)
 
     async def _after_fetching(self, request: pb.Request, kind: str, named: list[int]) -> pb.Response:
         await self.held.fetch(kind, getattr(request, kind), named)
         return await self.change(request, may_acquire=named[0] in self.state.in_trash)  # the name may be a subdirectory
 
     def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
-        """What a change of local inodes takes of the journal's window. None: the service has to decide the change."""
+        """Return how many bytes of the journal's window a change of local inodes uses, or None if the service must
+        decide it.
+        """
         state = self.state
         if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, subdirectories)):
             return None
         if state.in_trash and kind not in REMOVALS and not state.in_trash.isdisjoint(named):
             return None
-        if subdirectories and not state.partial.rests.keys().isdisjoint(subdirectories):  # are they empty?
+        # Only the service knows whether a partial directory is empty.
+        if subdirectories and not state.partial.rests.keys().isdisjoint(subdirectories):
             return None
         for field in _NAME_FIELDS[kind]:
-            if getattr(message, field) == namespace.NAME:  # it may exist without a record
+            if getattr(message, field) == namespace.NAME:  # the snapshot directory may exist without an entry
                 return None
         if state.lacks(kind, message) or (kind == "mkdir" and state.levels.get(message.parent, 1) < 1):
             return None
+        # Changes of a file with more names would take the service too long during a recall.
         if kind == "link" and state.inode(message.ino).nlink >= footprint.LEASED_NAMES_MAX:
             return None
         cost_bytes = len(message.value) if kind == "setxattr" else 0  # bounds the journal's memory
         if state.owners is not None or (state.has_limits and any(map(self._is_limited, named))):
             cost_bytes = footprint.cost_bytes(state.store, kind, message)
+        # The leader keeps only WINDOW_BYTES of quota free for this mount (invariant L3). Beyond that, it might have to refuse a
+        # change that has already succeeded here.
         return cost_bytes if self.journal.cost_bytes + cost_bytes <= footprint.WINDOW_BYTES else None
 
     def _is_limited(self, ino: int) -> bool:
         state = self.state
-        places = (ino,) if ino in state.directories else ancestors.parents_of(state.store, state.inode(ino))
-        return any(state.directories[place] for place in places)
+        directories = (ino,) if ino in state.directories else ancestors.parents_of(state.store, state.inode(ino))
+        return any(state.directories[directory] for directory in directories)
 
     def _is_plain_rename(self, rename: pb.Rename, subdirectories: list[int]) -> bool:
-        """The service numbers whiteouts, and checks a directory's move for other limits, for cycles beyond the leases, and for
-        the depth of a tree that moves down."""
+        """Return whether a rename can be decided locally.
+
+        Only the service can allocate the inode of a whiteout. It must also check the move of a directory if that crosses quota
+        limits, could form a cycle outside the leases, or could make a tree too deep.
+        """
         if rename.flags & RENAME_WHITEOUT:
             return False
         if not subdirectories or rename.parent == rename.parent2:
@@ -283,20 +306,26 @@ class Router:
             return False
         source, target = state.above(rename.parent), state.above(rename.parent2)
         for moved in map(state.inode, subdirectories):
-            here, there = (source, target) if moved.parent == rename.parent else (target, source)
-            if len(there) > len(here) and (moved.nlink > 2 or state.levels[there[0]] < 1):
+            old_ancestors, new_ancestors = (source, target) if moved.parent == rename.parent else (target, source)
+            # The height of a tree with subdirectories (nlink > 2) is not known here, so moving it down could exceed the depth
+            # limit.
+            if len(new_ancestors) > len(old_ancestors) and (moved.nlink > 2 or state.levels[new_ancestors[0]] < 1):
                 return False
+        # Without a common leased ancestor, the local state cannot rule out a cycle.
         return source[-1] == target[-1]
 
-    def _change_here(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
-        """None: the state machine has failed."""
-        turn: Awaitable[None] | None = None
+    def _change_locally(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
+        """Apply a change locally, after waiting for the batch or an inode number if necessary.
+
+        Return None if the state machine has failed, so that the service must decide the change.
+        """
+        barrier: Awaitable[None] | None = None
         if kind == "create":
-            turn = self.journal.batcher.before_create()
+            barrier = self.journal.batcher.before_create()
         elif footprint.FIELDS[kind].parents:
-            turn = self.journal.batcher.before_name_change(named, is_step=begins_batch(request, kind))
-        if turn is not None:
-            return asyncio.ensure_future(self._change_after(turn, request))
+            barrier = self.journal.batcher.before_name_change(named, is_step=begins_batch(request, kind))
+        if barrier is not None:
+            return asyncio.ensure_future(self._change_after(barrier, request))
         if kind in footprint.CREATING:
             number = self._link.inode_ids.take()
             if number is None:
@@ -308,39 +337,43 @@ class Router:
             return self._refused(refusal.errno, refusal.detail)
         except errors.DETERMINISTIC:
             _log.exception("a change failed in the local state; the metadata service decides it", change=kind)
+            # Unlike a refusal, this failure may have left partial writes, so the local state cannot be trusted any more.
             self.held.return_all()
             return None
+        # The change is applied, but its answer is delayed while the journal is too long. This throttles the program.
         overload = self.journal.overload()
         return self.journal.after(overload, lambda: answer) if overload else answer
 
-    async def _change_after(self, first: Awaitable[None], request: pb.Request) -> pb.Response:
-        await first
+    async def _change_after(self, barrier: Awaitable[None], request: pb.Request) -> pb.Response:
+        await barrier
         return await self.change(request)
 
     def _apply(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> pb.Response:
         """Apply a change locally, add it to the journal, and return the answer that the leader will give. Raises FsError."""
         state, packer = self.state, self.journal.packer
-        # First all that may refuse the change, or that needs the old state.
+        # A local change cannot be rolled back. So everything that may refuse it, or that needs the old state, comes first.
         parts = self._admit(request.commit_slices) if kind == "commit_slices" else None
-        before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
+        old_values = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
         now_ns = self._link.time.now_ns()
         result = state.apply(accept(request, kind), now_ns)
 
         # The leader must use the time that programs have seen here. If the change arrives after the lease has ended,
         # `seen`, `expected_values` and `expected_inodes` let the leader detect a conflict with another mount.
         request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
-        if before:
-            request.expected_values = before
+        if old_values:
+            request.expected_values = old_values
         if kind == "create" and result.inode is not None:
-            request.create.exclusive = True  # a late one must not open another mount's file
+            request.create.exclusive = True  # a late create must not open another mount's file
             self._link.session.hold(result.inode.ino)
         elif kind in footprint.REMOVING:
             self._note_removal(request, kind, named, result)
-        encode_success(response := pb.Response(), kind, result, 0)
+        response = pb.Response()
+        encode_success(response, kind, result, 0)
         if result.existed:  # nothing has changed
             return response
 
         pack = None if parts is None or packer is None else packer.add(request.commit_slices, parts, state.has_contents)
+        # The takeover records must have the change before the journal can send it (invariant T2).
         if self.on_change is not None:
             self.on_change(request, response, pack is not None or begins_batch(request, kind) or self.journal.is_queueing)
         name = state.names.get(result.inode.ino, b"") if result.inode is not None else b""
@@ -349,11 +382,15 @@ class Router:
         self.journal.add(Made(request, response.attr, name), kind, state.version, cost_bytes, pack, acl_bytes)
         if named[0] == self.held.rotation.directory:
             self.held.rotation.changes += 1
+        # Trim only after the change is in the journal. Otherwise its directory could be returned without waiting for it.
         self.held.trim()
         return response
 
     def _admit(self, commit: pb.CommitSlices) -> list[bytes] | None:
-        """The parts of a commit that go into a pack; None: it has none. Raises FsError if it needs a pack and none takes it."""
+        """Return the data of a commit that goes into a pack, or None if the commit uses no pack.
+
+        Raises FsError if the commit needs a pack and none accepts it.
+        """
         packer = self.journal.packer
         parts = packer.admit(commit) if commit.spills and packer is not None else None
         if commit.spills and parts is None:
@@ -363,39 +400,45 @@ class Router:
         return parts
 
     def _note_removal(self, request: pb.Request, kind: str, named: list[int], result: Result) -> None:
-        """Record in the request which inodes its names led to, and forget those that have no name any more."""
+        """Record in the request which inodes its names resolved to, and drop the inodes that have lost their last name."""
         fields = footprint.FIELDS[kind]
         request.expected_inodes.extend(named[len(fields.parents) + len(fields.inodes) :])
         if named[0] in self.state.in_trash:
+            # This makes the removal fail if the directory is restored before it arrives, instead of deleting restored files.
             getattr(request, kind).in_trash = True
         for inode in (result.inode, result.other):
             if inode is not None and not inode.nlink:
                 self.held.removed(inode.ino)
 
-    def _change_there(self, request: pb.Request, kind: str, named: list[int]) -> _Answer:
+    def _change_remotely(self, request: pb.Request, kind: str, named: list[int]) -> _Answer:
         if kind == "commit_slices" and request.commit_slices.spills:
             return self._refused(errno.EOPNOTSUPP, "no lease covers the file any more")  # the writer uploads the data itself
+        # The local state will not see this change, so its copies of these inodes would become stale.
         self.held.hand_over(named)
         answer = self._send(request, kind)
         self.held.follow(answer, kind, named)
-        return asyncio.shield(answer) if kind == "mkdir" else answer  # its lease must be taken even if the caller is gone
+        # The answer to a mkdir can grant a lease. It must be loaded even if the caller is cancelled, or its recall would go
+        # unanswered.
+        return asyncio.shield(answer) if kind == "mkdir" else answer
 
     def _pass_through(self, request: pb.Request, kind: str) -> _Answer:
         """Send a change that leaves the local state valid."""
         if (reads := request.note_reads).inodes and self.state.inodes:
             self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
-        # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
+        # These requests bypass the journal. A caller that waits for a lock needs the request's seq at once, and has already
+        # waited for the journal itself. An allocation that returns ranges must not overtake the commits that use them.
         only_takes_numbers = kind == "allocate_ids" and not request.allocate_ids.returned
         if kind in _INDEPENDENT or only_takes_numbers or (kind == "set_lock" and request.set_lock.wait):
             answer = self._link.sender.send(request, change=True)
         else:
             answer = self._send(request, kind)
-        answer.add_done_callback(partial(self._correct, self.held.departures.tick))
+        answer.add_done_callback(partial(self._overlay_local_attrs, self.held.departures.tick))
         return answer
 
     def _send(self, request: pb.Request, kind: str) -> _Answer:
         """Send a change after the journal."""
-        if kind in _SUMMING_UP:  # it copies what the service has applied when the request arrives
+        # Such a change copies what the service has applied when it arrives, so the journal must be answered, not merely sent.
+        if kind in _SUMMING_UP:
             return self.journal.after(self.journal.last, partial(self.journal.send, request))
         return self.journal.send(request, urgent=kind != "note_reads")
 

@@ -1,1 +1,1 @@
-"""The session with the metadata service: requests, answers and reconnecting. It knows no files. Start with meta_client.py."""
+"""The session with the metadata service: requests, answers and reconnecting, but no file logic. Start with meta_client.py."""

@@ -1,7 +1,7 @@
 """Acknowledges invalidations to the service, which holds back the answers to other mounts' changes until then.
 
-The frames with invalidations are numbered. One number acknowledges all frames up to it, so a frame is reported when its own
-invalidations and those of all earlier ones are in effect.
+Each frame with invalidations has a number, its *notice*. Acknowledgements are cumulative, so a frame is acknowledged only when
+its own invalidations and those of all earlier frames are in effect.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from keelfs.protos import meta_pb2 as pb
 
 
 class Acknowledger:
-    """For one stream."""
+    """Acknowledges the invalidations of one stream."""
 
     def __init__(self, sender: RequestSender, events: SessionEvents) -> None:
-        self._holds_until = 0  # the last notice that concerned a file without a hold
+        self._holds_until = 0  # the last notice that invalidated an open file which the service does not hold yet
         self._sender = sender
         self._events = events
         self._pending: dict[int, bool] = {}  # notices in order, and whether they are in effect
@@ -28,14 +28,18 @@ class Acknowledger:
 
     def take(self, frame: pb.ServerFrame) -> None:
         """Acknowledge a frame, now or when its invalidations are in effect."""
+        # The service does not know of a cached open. Unless the acknowledgement announces that an Open follows, it could free a
+        # removed file that is open here (invariant L6).
         if any(self._events.holds_follow.ask(frame.notifications)):
             self._holds_until = frame.notice
-        waits = [one for one in self._events.in_effect.ask(frame.notifications) if one is not None]
+        # Wait until the kernel has dropped the old state too. Otherwise the other mount's change could return while programs
+        # here still see that state.
+        waits = [wait for wait in self._events.in_effect.ask(frame.notifications) if wait is not None]
         self._pending[frame.notice] = not waits
         if not waits:
             self._report()
         else:
-            waiting = waits[0] if len(waits) == 1 else _all(waits)
+            waiting = waits[0] if len(waits) == 1 else _wait_for_all(waits)
             self._tasks.add(asyncio.ensure_future(waiting)).add_done_callback(partial(self._finished, frame.notice))
 
     def close(self) -> None:
@@ -50,6 +54,7 @@ class Acknowledger:
     def _report(self) -> None:
         pending, acknowledged = self._pending, 0
         holds_follow = next(iter(pending)) <= self._holds_until
+        # Stop at the first frame that is not in effect, because a later notice would acknowledge that frame too.
         while pending and pending[first := next(iter(pending))]:
             del pending[first]
             acknowledged = first
@@ -57,6 +62,10 @@ class Acknowledger:
             self._sender.write(pb.ClientFrame(acknowledged=acknowledged, holds_follow=holds_follow).SerializeToString())
 
 
-async def _all(waits: list[Awaitable[None]]) -> None:
-    """Wait for all. A bare `gather` does not count as cancelled after `cancel`, so its frame would be acknowledged."""
+async def _wait_for_all(waits: list[Awaitable[None]]) -> None:
+    """Wait for all awaitables.
+
+    This wrapper is needed because a cancelled `gather` future does not report `cancelled()`, so its frame would be
+    acknowledged.
+    """
     await asyncio.gather(*waits)

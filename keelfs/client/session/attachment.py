@@ -1,4 +1,4 @@
-"""What the leader tells a client when it attaches. Each new stream brings a new Attachment."""
+"""The leader's answer to an attach. Each new stream has a new Attachment."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from keelfs.protos.attr_layout import STAMPED
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """What an attach has returned. The defaults stand for a client that has not attached yet."""
+    """The parsed answer to an attach. The defaults describe a client that has not attached yet."""
 
     volume_id: int = 0
     root: int = 0  # the inode of the mounted directory
     cluster: str = ""  # id of the cluster that owns the volume's data
-    session_cluster: str = ""  # id of the one that has the session. A restore, a recovery and a promotion change it
+    session_cluster: str = ""  # id of the cluster that has the session; a restore, recovery or promotion changes it
     settings: VolumeSettings = field(default_factory=lambda: VolumeSettings(""))
     terms: Terms = field(default_factory=Terms)
-    ttl_s: float = 0.0  # a silent session expires after so long
+    ttl_s: float = 0.0  # a silent session expires after this time
     certificate_expires_s: int = 0  # as in Attached
     #: Whether the volume has any byte limit (files/quota_reservation.py).
     limited: bool = False
@@ -28,7 +28,7 @@ class Attachment:
     cached_opens: bool = False
     #: Whether the client has lost the right to cache. No change of another mount waits for it then.
     uncached: bool = False
-    #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, no later snapshot has the same.
+    #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, snapshot numbers are never reused.
     snapshot: int = 0
     #: The stamps of the open files that the new stream watches, by inode (files/kept_pages.py).
     stamps: dict[int, int] = field(default_factory=dict)

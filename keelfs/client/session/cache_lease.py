@@ -1,7 +1,8 @@
 """The lease under which a mount answers from its caches. Pure logic: the caller supplies the time.
 
 - A lease counts from when the attach or the renewal was sent, so a delayed answer does not extend it.
-- The leader grants a renewal in the stream, behind all earlier notifications. A mount that misses those gets no renewal.
+- The leader grants a renewal on the stream, after all earlier notifications. So a mount that has missed a notification cannot
+  get a renewal.
 - The lease cannot lapse before the stream has delivered an answer, because nothing is cached until then. So each stream makes
   progress, even if the cluster needs longer than a lease for every answer.
 - A lease that *rests* is renewed only when it is needed. Its lapse does no harm, because every use waits for a renewal, and so
@@ -17,41 +18,49 @@ from typing import Final
 
 from keelfs.protos.lease_times import LINK_AGE_S, TRUSTED_S
 
-#: A renewal is due after so long. Slightly less than two ticks (redial.py), so that every second tick sends one.
+#: The interval between renewals. It is slightly less than two ticks (redial.py), so that every second tick sends a renewal.
 RENEW_S: Final = 0.9
 
-#: Seconds. The event loop's clock is cached, and does not count the time for which the machine was suspended.
+#: The clock for leases, in seconds. The event loop's clock is cached and stops while the machine is suspended, so it could make
+#: an expired lease look valid.
 lease_time: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 
 
 class CacheLease:
-    """The lease of one stream, whose attach was sent at `attached_s`. Without that time, it never lapses and needs no renewal.
-    From `lapses_s` on, nothing that the stream has delivered may be used."""
+    """The lease of one stream, whose attach was sent at `attached_s`.
 
-    __slots__ = ("_asked_s", "_due_s", "_until_s", "lapses_s", "rests")
+    If `attached_s` is omitted, the lease never lapses and needs no renewal. From `lapses_s` on, nothing that the stream has
+    delivered may be used.
+    """
+
+    __slots__ = ("_due_s", "_renewal_sent_s", "_until_s", "lapses_s", "rests")
 
     def __init__(self, attached_s: float = math.inf) -> None:
         self.lapses_s = math.inf
-        self.rests = False  # as the last renewal has told the node
+        self.rests = False  # as announced to the node in the last renewal
         self._until_s = attached_s + TRUSTED_S
-        self._due_s = attached_s  # the first renewal tells the leader that the caches of earlier streams are gone
-        self._asked_s: float | None = None
+        # The first renewal is due at once, because it tells the leader that the caches of earlier streams have been dropped.
+        self._due_s = attached_s
+        self._renewal_sent_s: float | None = None
 
     @property
     def is_renewing(self) -> bool:
-        return self._asked_s is not None
+        return self._renewal_sent_s is not None
 
     @property
     def ends_s(self) -> float | None:
-        """When the lease ends, used or not. None if the servers have granted none."""
+        """When the lease expires, whether or not anything is cached under it. None if the servers have granted no lease."""
         return None if self._until_s == math.inf else self._until_s
 
     def is_refused(self, now_s: float) -> bool:
-        """Whether a renewal has waited for longer than it would be good for. A lease that rests can ask again."""
-        return self._asked_s is not None and now_s >= self._asked_s + TRUSTED_S * (1 + self.rests)
+        """Return whether a renewal has been unanswered for longer than it would be valid.
+
+        A resting lease waits twice as long, because it can follow a late renewal with another.
+        """
+        return self._renewal_sent_s is not None and now_s >= self._renewal_sent_s + TRUSTED_S * (1 + self.rests)
 
     def is_over(self, now_s: float) -> bool:
-        """Whether the lease has ended, used or not."""
+        """Return whether the lease has expired, whether or not anything is cached under it."""
         return now_s >= self._until_s
 
     def is_valid(self, now_s: float) -> bool:
@@ -59,22 +68,29 @@ class CacheLease:
         return now_s < self._until_s < math.inf
 
     def overdue_s(self, now_s: float) -> float:
-        """The seconds for which a renewal has been due. Negative if none is."""
+        """Return for how many seconds a renewal has been due, or a negative number if none is due."""
         return -math.inf if self.is_renewing else now_s - self._due_s
 
     def used(self) -> None:
-        """Start to enforce the lease's end, because the stream has delivered an answer that may be cached."""
+        """Start to enforce the lease's expiry, because the stream has delivered an answer that may be cached."""
         self.lapses_s = self._until_s
 
     def ask(self, now_s: float) -> bool:
-        """Whether the caller must send a renewal now. At most one is under way."""
+        """Return whether the caller must send a renewal now, and if so, record it as sent.
+
+        At most one renewal is in flight, so that a grant can be matched to the time of its request.
+        """
         if self.overdue_s(now_s) < 0:
             return False
-        self._asked_s, self._due_s = now_s, now_s + RENEW_S
+        self._renewal_sent_s, self._due_s = now_s, now_s + RENEW_S
         return True
 
     def renewed(self) -> None:
         """Extend the lease after the leader has granted the renewal."""
-        if self._asked_s is not None:
-            self._until_s, self._asked_s = self._asked_s + TRUSTED_S - LINK_AGE_S * self.rests, None
+        if self._renewal_sent_s is not None:
+            # Count from the request. Counted from a delayed answer, the lease could outlast the leader's wait for this mount.
+            # A resting lease is shorter, because a proxy grants it under a link lease that may be LINK_AGE_S old.
+            self._until_s = self._renewal_sent_s + TRUSTED_S - LINK_AGE_S * self.rests
+            self._renewal_sent_s = None
+            # `lapses_s` stays infinite until the lease has been used.
             self.lapses_s = max(self.lapses_s, self._until_s)

@@ -5,7 +5,7 @@
     a CA was removed      reconnect: the server may be one that only this CA vouched for
     a CA was added        nothing
 
-The mount looks at its files at random intervals of up to half a session's lifetime, so mounts do not reconnect all at once.
+The mount checks its files at random intervals of up to half a session's lifetime, so mounts do not reconnect all at once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _log = get_logger(__name__)
 
 
 class CertificateWatch:
-    """Watches the credentials of a client that has just connected with `tls`. `run` lasts until cancelled."""
+    """Watches the credentials of a client that has just connected with `tls`. `run` continues until it is cancelled."""
 
     def __init__(self, meta: MetaClient, tls: TlsContext, token: TokenSource | None = None) -> None:
         self._meta = meta
@@ -37,7 +37,7 @@ class CertificateWatch:
         self._grant_reminder = Reminder(
             "the grant", "an administrator can repeat its `keelfs grant add` with a later --expires", URGENT_BEFORE_S
         )
-        self._obstacle = ""
+        self._last_problem = ""
 
     async def run(self) -> None:
         while True:
@@ -45,10 +45,10 @@ class CertificateWatch:
             await asyncio.sleep(self._meta.attachment.ttl_s * CHANCE.uniform(0.1, 0.5))
 
     async def look(self, now_s: float) -> None:
-        """Check the files once. `now_s`: since the epoch."""
+        """Check the credential files once. `now_s` is in seconds since the epoch."""
         trusted, credential = await asyncio.to_thread(self._read)
-        dropped, self._trusted = self._trusted - trusted, trusted
-        if dropped or (self._is_renewed(credential) and await self._is_usable(credential)):
+        removed_cas, self._trusted = self._trusted - trusted, trusted
+        if removed_cas or (self._is_renewed(credential) and await self._is_usable(credential)):
             self._credential = credential
             self._meta.connector.reconnect("reconnecting with the renewed certificates")
         elif warning := self._reminder.due(self._meta.attachment.certificate_expires_s, now_s):
@@ -57,7 +57,7 @@ class CertificateWatch:
             _log.warning(warning)
 
     def _read(self) -> tuple[set[bytes], bytes]:
-        """The CAs, and the token or certificate."""
+        """Return the trusted CAs, and the token or certificate."""
         credential = self._token.current().encode() if self._token is not None else self._tls.contents()[2]
         return set(self._tls.current().get_ca_certs(binary_form=True)), credential or b""
 
@@ -67,17 +67,20 @@ class CertificateWatch:
         return credential.partition(b".")[0] != self._credential.partition(b".")[0]  # the header holds the signer's certificate
 
     async def _is_usable(self, credential: bytes) -> bool:
+        """Return whether the session can continue with a new credential, so that a bad one does not cost a working
+        connection.
+        """
         names = _certificate_names if self._token is None else _token_names
         if await asyncio.to_thread(lambda: names(credential) == names(self._credential)):
-            obstacle = await self._meta.dialer.try_credentials()
+            problem = await self._meta.dialer.try_credentials()
         else:
-            obstacle = "it has another name, and a session cannot change its name; mount again, or put the old files back"
-        if obstacle and obstacle != self._obstacle:
+            problem = "it has another name, and a session cannot change its name; mount again, or put the old files back"
+        if problem and problem != self._last_problem:
             _log.warning(
-                "the new certificate or token cannot be used; keeping the connection, but the next one will fail", why=obstacle
+                "the new certificate or token cannot be used; keeping the connection, but the next one will fail", why=problem
             )
-        self._obstacle = obstacle
-        return not obstacle
+        self._last_problem = problem
+        return not problem
 
 
 def _token_names(token: bytes) -> list[str]:

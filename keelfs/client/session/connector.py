@@ -1,4 +1,4 @@
-"""Keeps a session attached: finds a stream for it, and another one whenever that ends. It decides when a session is over.
+"""Keeps a session attached by opening a new stream whenever one ends, and decides when the session is over.
 
 - A lost stream is not an error: the session is resumed (dialer.py finds the node, redial.py decides when and in which order),
   and unanswered requests are sent again.
@@ -42,7 +42,7 @@ from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos.lease_times import CACHED_S
 
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
-DENIALS: Final = 3  # some two seconds, so that a token that comes slightly late costs no session
+DENIALS: Final = 3  # about two seconds, so that a slightly late token does not end the session
 _MOVED: Final = "no node answers; if all have new addresses, write those into this file"
 
 _log = get_logger(__name__)
@@ -73,44 +73,48 @@ class Connector:
         self._clock = clock
         self._rng = rng
         self._timeouts = timeouts
-        self._attachment = Attachment()  # the last one
+        self._attachment = Attachment()  # from the latest attach
         self._backoff = Backoff(AFTER_LOSS, rng=rng)
         self._denied_backoff = Backoff(AFTER_DENIAL, rng=rng)
         self._denials = 0  # since the last stream
-        self._complaint = ""  # the last message about certificates and similar problems
-        self._complained_s = float("-inf")
+        self._last_logged = ""  # the last message about certificates and similar problems
+        self._last_logged_s = float("-inf")
         self._needs_session = False
-        self._has_gone_back = False  # the server has said so since the last stream
-        self.was_told_gone_back = False  # at any time
+        self._has_gone_back = False  # the server has reported "gone-back" since the last stream
+        self.was_told_gone_back = False  # the server has reported "gone-back" at any time
         self._task: asyncio.Task[None] | None = None  # None until the first stream has attached
 
     async def start(self) -> None:
         """Attach with a new session. Raises ClientError with a complete message for the user."""
-        found = await self._search_first()
+        connection = await self._search_first()
         try:
-            self._adopt(found, Attachment.parse(found.attached))
+            self._adopt(connection, Attachment.parse(connection.attached))
         except ClientError:
-            await found.stream.close()
+            await connection.stream.close()
             raise
-        self._task = asyncio.create_task(self._run(found.stream), name=f"meta client of {self._url}")
+        self._task = asyncio.create_task(self._run(connection.stream), name=f"meta client of {self._url}")
 
     async def resume(self, volume_id: int, root: int, *, needs_session: bool) -> None:
-        """Attach with a session that another process has begun, however long that takes. Raises ClientError if access is
-        denied. `needs_session`: raise it also if the servers do not know the session, rather than begin another one."""
+        """Resume a session that another process has begun, retrying indefinitely.
+
+        Raises ClientError if access is denied. If the servers do not know the session, a new session begins, unless
+        `needs_session` is set: then that raises ClientError too.
+        """
         self._attachment, self._needs_session = Attachment(volume_id, root), needs_session
         stream = await self._search_again(None)
         self._needs_session = False
         self._task = asyncio.create_task(self._run(stream), name=f"meta client of {self._url}")
 
-    def reconnect(self, why: str) -> None:
+    def reconnect(self, reason: str) -> None:
         """End the stream, and resume the session on a new one."""
         if not self._sender.is_detaching:
-            self._receiver.stop(StreamEnded(StreamEnd.LOST, why, hint=self._dialer.current))
+            self._receiver.stop(StreamEnded(StreamEnd.LOST, reason, hint=self._dialer.current))
 
     async def close(self) -> None:
         """Wait for answers, then detach, each for at most `close_s`. Requests still unanswered then fail with EIO."""
         sender, task, close_s = self._sender, self._task, self._timeouts.close_s
         closed = FsError(errno.EIO, "the metadata client is closed")
+        # Refuse new requests first, or they could keep the session from draining.
         sender.error = sender.error or closed
         if task is not None and not task.done():
             await asyncio.sleep(0)  # right after `start`, the task has not taken the stream yet
@@ -134,24 +138,30 @@ class Connector:
             while True:
                 if review is None and (self._dialer.placement.wish != LEADER or self._dialer.is_proxied):
                     review = reviewing.start(self._review())
+                # The first frame on the new stream lets other mounts' changes return, so stale pages must be dropped before it.
                 for waiting in filter(None, self._events.before_stream.ask()):
-                    with contextlib.suppress(TimeoutError):  # a request that needs the stream may be in the way
+                    # The wait has a timeout, because it may be blocked by a request that itself needs the stream.
+                    with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(CACHED_S):  # noqa: TID251  # no operation runs this
                             await waiting
-                answered = self._receiver.answered
+                answered_before = self._receiver.answered
                 outcome = await self._receiver.serve(stream)
                 if self._sender.is_detaching:
                     return
-                if self._receiver.answered != answered:  # a node that accepts streams and answers nothing is no success
+                # Reset the backoff only after an answer. A node that accepts streams and then drops them would otherwise be
+                # redialed in a tight loop.
+                if self._receiver.answered != answered_before:
                     self._backoff.reset()
-                stream = await (
-                    self._redial(outcome, stream) if isinstance(outcome, StreamEnded) else self._fail_over(outcome, stream)
-                )
+                if isinstance(outcome, StreamEnded):
+                    stream = await self._redial(outcome, stream)
+                else:
+                    stream = await self._fail_over(outcome, stream)
         except ClientError as error:
             _log.error("the volume can no longer be used", url=str(self._url), why=str(error))
             self._give_up(str(error), errno.EACCES if self._denials else errno.EIO)
         except Exception:
             _log.exception("the metadata client has failed", url=str(self._url))
+            # No task will reconnect after this, so requests would hang unless they are failed.
             self._give_up("the metadata client has failed; see the log")
         finally:
             reviewing.cancel()
@@ -159,8 +169,11 @@ class Connector:
             await stream.close()
 
     async def _review(self) -> None:
-        """Move to a better node: a new one, one that is back, or away from a new leader. Clients do so at different times.
-        Each review also replaces a standby connection that was used or lost."""
+        """Periodically move to a better node: to one that is new or has recovered, or away from a new leader.
+
+        The intervals are random, so that clients do not all move at once. Each review also replaces a standby connection that
+        was used or lost.
+        """
         placement, timeouts, node = self._dialer.placement, self._timeouts, None
         while True:
             if node is not None:
@@ -174,7 +187,7 @@ class Connector:
                 self._receiver.stop(StreamEnded(StreamEnd.MOVING, f"it moves to {node}", hint=node))
 
     async def _redial(self, ended: StreamEnded, last: ClientStream) -> ClientStream:
-        """Open another stream, however long it takes. Raises ClientError if that is impossible. The first row applies:
+        """Open another stream, retrying indefinitely. Raises ClientError if that is impossible. The first matching row applies:
 
         why the stream has ended                       its connection   the node that is tried first
         the node waits for another attach              is used again    the same
@@ -201,11 +214,15 @@ class Connector:
         return await self._search_again(None)
 
     def _stream_ended(self, ended: StreamEnded, *, is_planned: bool) -> None:
-        """Give up what depended on the stream, and tell the listeners. Raises ClientError if the session was taken over."""
+        """Drop the state that depended on the stream, and notify the listeners. Raises ClientError if the session was taken
+        over.
+        """
         if ended.end is StreamEnd.TAKEN_OVER:
             raise ClientError("Another process has taken over this session.")
-        # A node waits only CACHED_S for a client that has left it, and dropping pages takes time too.
+        # A node waits only CACHED_S for a client that has left it. Trust the caches for half of that, to leave time for
+        # dropping the kernel's pages.
         self._receiver.drop_lease(CACHED_S / 2 if ended.end is StreamEnd.MOVING else math.inf)
+        # If the server names a request that has stalled it, fail that request. Resending it would stall the leader again.
         self._session.give_up(ended.request, FsError(errno.EIO, str(ended)))
         if ended.end is StreamEnd.SESSION_OVER:
             self._become_dormant(str(ended))
@@ -217,26 +234,38 @@ class Connector:
             _log.warning("the connection to the metadata service is lost", url=str(self._url), why=str(ended))
         self._events.reset.emit(LOST)
 
-    async def _fail_over(self, found: AttachedStream, last: ClientStream) -> ClientStream:
-        """Continue with another node, which leads while the one in use does not answer."""
+    async def _fail_over(self, connection: AttachedStream, last: ClientStream) -> ClientStream:
+        """Switch to a new leader that was found while the current node did not answer."""
         await last.close()
-        _log.warning("the metadata server does not answer, another one leads", url=str(self._url), leader=str(found.address))
-        self._events.reset.emit(LOST)  # first: it adds the holds of cached opens
-        if not self._session.holds_only(found.attach.open_inodes):  # another inode was opened since that attach
-            return await self._redial(StreamEnded(StreamEnd.LOST, "another node leads", hint=found.address), found.stream)
-        return await self._continue_with(found, self._session.id)
+        _log.warning(
+            "the metadata server does not answer, another one leads", url=str(self._url), leader=str(connection.address)
+        )
+        # This must precede the check below, because listeners add the holds of cached opens.
+        self._events.reset.emit(LOST)
+        # If a file was opened after the attach was sent, the new leader does not know of it, and could free it. Attach again
+        # with the complete list.
+        if not self._session.holds_only(connection.attach.open_inodes):
+            return await self._redial(
+                StreamEnded(StreamEnd.LOST, "another node leads", hint=connection.address), connection.stream
+            )
+        return await self._continue_with(connection, self._session.id)
 
     async def _search_first(self) -> AttachedStream:
-        """Find a node for the first attach. A user is waiting, so give up at any error that will not pass by itself."""
+        """Find a node for the first attach. A user is waiting, so fail at once on any error that is not transient."""
         started_s = self._clock.time()
         while True:
             try:
                 return await self._dialer.search()
-            except NotFound as failed:
-                is_full, timeouts = failed.end is StreamEnd.FULL, self._timeouts
-                limit_s = timeouts.full_s if is_full else timeouts.crowded_s if failed.is_crowded else timeouts.election_s
-                if not (is_full or failed.may_pass) or self._clock.time() >= started_s + limit_s:
-                    raise self._refusal(failed) from None
+            except NotFound as failure:
+                is_full, timeouts = failure.end is StreamEnd.FULL, self._timeouts
+                if is_full:
+                    limit_s = timeouts.full_s
+                elif failure.is_crowded:
+                    limit_s = timeouts.crowded_s
+                else:
+                    limit_s = timeouts.election_s
+                if not (is_full or failure.may_pass) or self._clock.time() >= started_s + limit_s:
+                    raise self._refusal(failure) from None
             await self._clock.sleep(self._backoff.next())
 
     async def _search_again(self, hint: Address | None, last: ClientStream | None = None) -> ClientStream:
@@ -244,92 +273,100 @@ class Connector:
             await self._clock.sleep(self._backoff.next())
             session = self._session.id
             try:
-                found = await self._dialer.search(first=hint, last=last)
-            except NotFound as failed:
+                connection = await self._dialer.search(first=hint, last=last)
+            except NotFound as failure:
                 hint = last = None
-                await self._search_failed(failed, had_session=bool(session))
+                await self._search_failed(failure, had_session=bool(session))
             else:
-                return await self._continue_with(found, session)
+                return await self._continue_with(connection, session)
 
-    async def _search_failed(self, failed: NotFound, *, had_session: bool) -> None:
+    async def _search_failed(self, failure: NotFound, *, had_session: bool) -> None:
         """Prepare the next search. Raises ClientError if none can succeed."""
-        verdict = failed.verdict
-        if why := self._denial(failed):
-            self._denied(why)
+        verdict = failure.verdict
+        if reason := self._denial(failure):
+            self._denied(reason)
             await self._clock.sleep(self._denied_backoff.next())
-        elif verdict is not None and failed.end is StreamEnd.STALLED:
+        elif verdict is not None and failure.end is StreamEnd.STALLED:
             self._session.give_up(verdict.request, FsError(errno.EIO, str(verdict)))
-            self._complain(failed)
+            self._log_failure(failure)
             await self._clock.sleep(AFTER_DENIAL.first_s)
-        elif verdict is not None and had_session:  # whatever the reason: first try to wake the session, then begin a new one
+        elif verdict is not None and had_session:
+            # Whatever the verdict, first try to wake the session, which preserves its unanswered changes. Begin a new
+            # session only if that is refused too.
             self._has_gone_back |= verdict.reason == "gone-back"
             self.was_told_gone_back |= self._has_gone_back
-            (self._expire if self._session.is_dormant else self._become_dormant)(str(verdict))
+            if self._session.is_dormant:
+                self._expire(str(verdict))
+            else:
+                self._become_dormant(str(verdict))
         elif verdict is not None and verdict.end is not StreamEnd.SESSION_OVER:
-            raise self._refusal(failed) from None
+            raise self._refusal(failure) from None
         else:
-            self._complain(failed)
+            self._log_failure(failure)
 
-    async def _continue_with(self, found: AttachedStream, session: int) -> ClientStream:
+    async def _continue_with(self, connection: AttachedStream, session: int) -> ClientStream:
         """Resume the session, or replace it with a new one. Raises ClientError if neither is possible."""
-        if session and found.attached.session != session:
+        if session and connection.attached.session != session:
             self._expire("the server no longer knows it")
         try:
-            self._reattach(found)
+            self._reattach(connection)
         except ClientError:
-            await found.stream.close()
+            await connection.stream.close()
             raise
-        return found.stream
+        return connection.stream
 
-    def _reattach(self, found: AttachedStream) -> None:
-        old, new = self._attachment, Attachment.parse(found.attached)
-        # A new cluster reuses the numbers of volumes. A process that resumes another's session has no settings to compare.
+    def _reattach(self, connection: AttachedStream) -> None:
+        old, new = self._attachment, Attachment.parse(connection.attached)
+        # The inode numbers that programs hold would refer to other files in another volume. A new cluster reuses volume IDs, so
+        # compare the UUID too. A process that resumes another's session has no old settings to compare.
         is_same = new.volume_id == old.volume_id and (new.settings.uuid == old.settings.uuid or not old.settings.store_url)
         if not is_same or new.root != old.root:
-            what = "directory" if is_same else "volume"
-            raise ClientError(f"{self._url} is now another {what} than the mounted one. Unmount it, and mount it again.")
+            kind = "directory" if is_same else "volume"
+            raise ClientError(f"{self._url} is now another {kind} than the mounted one. Unmount it, and mount it again.")
         if old.snapshot and new.snapshot != old.snapshot:
             raise ClientError(f"The snapshot that was mounted from {self._url} has been deleted. Unmount it.")
         if self._denials >= DENIALS:
             self._sender.error = None
-            self._events.reset.emit(EXPIRED)  # only now can open files be opened again
+            self._events.reset.emit(EXPIRED)  # emitted again, because only now can open files be reopened
+        # The state may have lost synced changes. Without this event, programs would keep writing after data that is gone.
         if not self._session.id and (self._has_gone_back or new.session_cluster != old.session_cluster):
             self._events.gone_back.emit()
         self._denials, self._has_gone_back = 0, False
         self._denied_backoff.reset()
         self.reconnects += 1
-        self._complaint = ""
-        self._adopt(found, new)
-        self._session.resume(found.attach.open_inodes)
+        self._last_logged = ""
+        self._adopt(connection, new)
+        self._session.resume(connection.attach.open_inodes)
         _log.info("the metadata service is back", url=str(self._url), session=self._session.id)
         self._events.reset.emit(RECONNECTED)
 
-    def _adopt(self, found: AttachedStream, attachment: Attachment) -> None:
+    def _adopt(self, connection: AttachedStream, attachment: Attachment) -> None:
         self._attachment = attachment
-        self._receiver.begin_lease(found)
+        self._receiver.begin_lease(connection)
         self._sender.follow(attachment)
         self._events.attached.emit(attachment)
-        self._session.accepted(found.attached)
+        # This comes last, because listeners of `attached` recognize a new session by its ID still being 0.
+        self._session.accepted(connection.attached)
 
     # the end of a session
 
-    def _become_dormant(self, why: str) -> None:
-        _log.warning("the session has expired, and its locks with it", url=str(self._url), session=self._session.id, why=why)
-        self._session.expire(FsError(errno.EIO, f"the session with the metadata service has expired: {why}"))
+    def _become_dormant(self, reason: str) -> None:
+        _log.warning("the session has expired, and its locks with it", url=str(self._url), session=self._session.id, why=reason)
+        self._session.expire(FsError(errno.EIO, f"the session with the metadata service has expired: {reason}"))
         self._backoff.reset()
         self._events.reset.emit(DORMANT)
 
-    def _expire(self, why: str) -> None:
+    def _expire(self, reason: str) -> None:
         if self._needs_session:
-            raise ClientError(f"cannot resume the session with {self._url}: {why}. Use the mount's servers and identity")
-        _log.error("the session has ended and cannot be woken", url=str(self._url), session=self._session.id, why=why)
-        self._end_session(FsError(errno.EIO, f"the session with the metadata service has ended: {why}"), go_on=True)
+            raise ClientError(f"cannot resume the session with {self._url}: {reason}. Use the mount's servers and identity")
+        _log.error("the session has ended and cannot be woken", url=str(self._url), session=self._session.id, why=reason)
+        self._end_session(FsError(errno.EIO, f"the session with the metadata service has ended: {reason}"), go_on=True)
         self._events.reset.emit(EXPIRED)
 
-    def _give_up(self, why: str, number: int = errno.EIO) -> None:
+    def _give_up(self, reason: str, number: int = errno.EIO) -> None:
         """End the session, and fail all further requests."""
         self._receiver.drop_lease()
-        self._sender.error = FsError(number, why)
+        self._sender.error = FsError(number, reason)
         self._end_session(self._sender.error)
         self._events.reset.emit(EXPIRED)
 
@@ -337,55 +374,58 @@ class Connector:
         self._session.end(error, go_on=go_on)
         self._events.session_ended.emit(error)
 
-    # denied access, and other problems that somebody has to fix
+    # denied access, and other problems that an operator has to fix
 
-    def _denial(self, failed: NotFound) -> str:
-        """Why this client has no access; empty if the search has failed for another reason."""
-        if self._task is None and failed.end in (StreamEnd.DENIED, StreamEnd.INCOMPATIBLE):
-            return self._why(failed)
-        if failed.end is StreamEnd.NO_GRANT or (failed.end is StreamEnd.NO_DIRECTORY and self._attachment.terms.confined):
-            return str(failed.verdict)
-        return self._expired_certificate(failed)
+    def _denial(self, failure: NotFound) -> str:
+        """Return why this client is denied access, or "" if the search has failed for another reason."""
+        if self._task is None and failure.end in (StreamEnd.DENIED, StreamEnd.INCOMPATIBLE):
+            return self._describe(failure)
+        if failure.end is StreamEnd.NO_GRANT or (failure.end is StreamEnd.NO_DIRECTORY and self._attachment.terms.confined):
+            return str(failure.verdict)
+        return self._expired_certificate(failure)
 
-    def _denied(self, why: str) -> None:
+    def _denied(self, reason: str) -> None:
         if self._task is None:  # `resume` must not give up the session: the next process may have the right credentials
-            raise ClientError(f"cannot resume the session with {self._url}: {why}", exit_code=ExitCode.DENIED)
+            raise ClientError(f"cannot resume the session with {self._url}: {reason}", exit_code=ExitCode.DENIED)
         self._denials += 1
-        if self._denials >= DENIALS and why != self._complaint:
-            self._complaint = why
+        if self._denials >= DENIALS and reason != self._last_logged:
+            self._last_logged = reason
             _log.error(
                 "access is denied; locks are lost, unsaved files are set aside, and programs get EACCES",
                 url=str(self._url),
-                why=why,
+                why=reason,
             )
         if self._denials == DENIALS:
-            self._give_up(why, errno.EACCES)
+            self._give_up(reason, errno.EACCES)
             self._events.reset.emit(DENIED)
 
-    def _complain(self, failed: NotFound) -> None:
-        """Log what has to be fixed before a connection is possible: only when it changes, and not too often."""
-        if failed.end is StreamEnd.LOST:
-            _log.debug("no node accepts the session", url=str(self._url), why=str(failed))
-            if (note := self._dialer.access.note) and note.path and not failed.may_pass and self._complaint != _MOVED:
-                self._complaint = _MOVED
+    def _log_failure(self, failure: NotFound) -> None:
+        """Log the problem that prevents a connection, but only when it changes, and at a limited rate."""
+        if failure.end is StreamEnd.LOST:
+            _log.debug("no node accepts the session", url=str(self._url), why=str(failure))
+            if (note := self._dialer.access.note) and note.path and not failure.may_pass and self._last_logged != _MOVED:
+                self._last_logged = _MOVED
                 _log.info(_MOVED, file=str(note.path))
             return
-        why, now_s = self._why(failed), self._clock.time()
-        if why != self._complaint and now_s - self._complained_s >= COMPLAINT_S:
-            self._complaint, self._complained_s = why, now_s
-            _log.error("cannot reach the metadata servers; this needs to be fixed", url=str(self._url), why=why)
+        reason, now_s = self._describe(failure), self._clock.time()
+        if reason != self._last_logged and now_s - self._last_logged_s >= COMPLAINT_S:
+            self._last_logged, self._last_logged_s = reason, now_s
+            _log.error("cannot reach the metadata servers; this needs to be fixed", url=str(self._url), why=reason)
 
-    def _refusal(self, failed: NotFound) -> ClientError:
-        if failed.verdict is not None and failed.verdict.junction:
-            return BelowJunction(f"Cannot attach to {self._url}: {failed.verdict}.", failed.verdict.junction)
-        return refusal(self._url, failed.end, self._why(failed), has_credentials=self._dialer.access.tls is not None)
+    def _refusal(self, failure: NotFound) -> ClientError:
+        if failure.verdict is not None and failure.verdict.junction:
+            return BelowJunction(f"Cannot attach to {self._url}: {failure.verdict}.", failure.verdict.junction)
+        return refusal(self._url, failure.end, self._describe(failure), has_credentials=self._dialer.access.tls is not None)
 
-    def _why(self, failed: NotFound) -> str:
-        """The nodes' errors, in an order that is the same for every attempt, and any certificate of ours that has expired."""
-        said = "; ".join(sorted({f"{address}: {ended}" for address, ended in failed.failures}))
-        expired = self._expired_certificate(failed)
-        return f"{said}. {expired}" if expired else said
+    def _describe(self, failure: NotFound) -> str:
+        """Describe the nodes' errors, and any expired certificate of this client.
 
-    def _expired_certificate(self, failed: NotFound) -> str:
+        The errors are sorted, so that the same problem gives the same text on every attempt and is logged only once.
+        """
+        errors = "; ".join(sorted({f"{address}: {ended}" for address, ended in failure.failures}))
+        expired = self._expired_certificate(failure)
+        return f"{errors}. {expired}" if expired else errors
+
+    def _expired_certificate(self, failure: NotFound) -> str:
         tls = self._dialer.access.tls
-        return tls.files.expired() if tls is not None and failed.end is StreamEnd.DENIED else ""
+        return tls.files.expired() if tls is not None and failure.end is StreamEnd.DENIED else ""

@@ -1,22 +1,24 @@
 """Finds a node that serves the session, and attaches to it: the leader, or a proxy if placement.py allows that.
 
    search():  the address that worked last ──refused, with a hint──> the hint ──> attached
-              no answer yet, after stagger_s, or refused ──────────> the next address beside it
+              no answer yet, after stagger_s, or refused ──────────> the next address in parallel
 
-- If no node serves, a client tries the addresses in its note (node_note.py). There only the cluster that it has used answers.
+- If no node serves, a client tries the addresses in its note (node_note.py). These attaches name the cluster that the client
+  has used, so that another cluster at such an address refuses them.
 - If the leader cannot be reached, the nodes that have named it are asked again, for a *detour*: as a proxy or a tunnel.
 - A client that spreads tries the nodes in the order of their rank. After a failure, it tries its standby's node first.
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
-- After a failover, thousands of clients queue at the new leader. Giving up, or trying other nodes, would only make more work.
-  So the waits grow by SESSION_S for each session of the cluster. They grow twice as much on a connection that is open
-  already: the TLS handshakes of thousands who give up would take the CPU time that their attaches are waiting for.
+- After a failover, thousands of clients queue at the new leader. Giving up, or trying other nodes, would only add work. So the
+  timeouts grow by SESSION_S for each session of the cluster. They grow twice as much on a connection that is already open: if
+  thousands of clients gave up, their TLS handshakes would take the CPU time that their attaches are waiting for.
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
 - Another Raft group may have been restored from before the volume was created. So it cannot declare the volume gone, unless the
   group in use has referred the client away.
-- An attempt that was cancelled, cut or refused by a proxy may still reach the leader, at any later time. So searches have
-  numbers. A leader refuses the rest of a search once it has a frame from one of its streams, or a later search has attached.
+- An attempt that was cancelled, disconnected or refused by a proxy may still reach the leader at any later time, and would
+  replace the live stream. So searches are numbered. A leader refuses the remaining attempts of a search once it has received a
+  frame on one of its streams, or once a later search has attached.
 """
 
 from __future__ import annotations
@@ -45,9 +47,12 @@ _log = get_logger(__name__)
 
 SESSION_S: Final = 0.001
 CROWD_MAX_S: Final = 15.0
-_TTL_PART: Final = 1 / 6  # the most that an open connection adds to a wait. Its node may be dead, and the session must last
-_NO_SESSION: Final = 2**63 - 1  # no session ever has this number. A proxy takes it for one of its own, and asks nobody
-_NO_SESSION_AT_LEADER: Final = 2**61  # nor this one, about which a proxy has to ask the leader
+# An open connection extends a wait by at most this fraction of the session's TTL. Its node may be dead, and the session must
+# not expire meanwhile.
+_TTL_PART: Final = 1 / 6
+# An ID that no session has. A proxy treats it as one of its own, and refuses it without asking the leader.
+_NO_SESSION: Final = 2**63 - 1
+_NO_SESSION_AT_LEADER: Final = 2**61  # Another ID that no session has, but about which a proxy must ask the leader.
 
 
 class AttachedStream(NamedTuple):
@@ -61,7 +66,10 @@ class AttachedStream(NamedTuple):
 
 
 class NotFound(ClientError):
-    """No node serves. `failures`: the error of each attempt, in order. If the last one is a verdict, it is decisive."""
+    """No node has accepted the attach.
+
+    `failures` has the error of each attempt, in order. If the last error is a verdict, it applies to the whole cluster.
+    """
 
     def __init__(self, failures: Sequence[tuple[Address, StreamEnded]]) -> None:
         super().__init__("; ".join(f"{address}: {ended}" for address, ended in failures))
@@ -71,7 +79,7 @@ class NotFound(ClientError):
     def verdict(self) -> StreamEnded | None:
         """The service's verdict, if there is one."""
         last = self.failures[-1][1] if self.failures else None
-        return last if last is not None and _decides(last) else None
+        return last if last is not None and _is_final(last) else None
 
     @property
     def may_pass(self) -> bool:
@@ -93,19 +101,24 @@ class NotFound(ClientError):
         return next((end for end in reversed(ends) if end is not StreamEnd.LOST), StreamEnd.LOST)
 
 
-def _decides(ended: StreamEnded) -> bool:
+def _is_final(ended: StreamEnded) -> bool:
     return ended.verdict and ended.end not in (StreamEnd.LOST, StreamEnd.FULL)
 
 
 def _detours(failures: Sequence[tuple[Address, StreamEnded]], *, is_overdue: bool) -> list[Address]:
-    """The nodes that have named a leader to which the client gets no connection. `is_overdue`: attempts that are still under
-    way count as failed."""
+    """Return the nodes that have named a leader to which the client cannot connect.
+
+    If `is_overdue` is set, attempts that are still in progress count as failed.
+    """
     is_lost = {address: ended.end is StreamEnd.LOST and not ended.verdict for address, ended in failures}
     return [address for address, ended in failures if ended.hint is not None and is_lost.get(ended.hint, is_overdue)]
 
 
 class Dialer:
-    """Finds a node that serves. `named`: the addresses in the URL. `attach_message` returns the session's current Attach."""
+    """Finds a node that serves the session.
+
+    `named` has the addresses in the URL. `attach_message` returns the session's current Attach.
+    """
 
     def __init__(
         self,
@@ -124,11 +137,11 @@ class Dialer:
         self._endpoints = Endpoints(named)
         self._process = time.clock_gettime_ns(time.CLOCK_BOOTTIME)  # a process that takes the session over has a higher number
         self._searches = itertools.count(1)
-        self._current_search = 0  # that has found the node in use
+        self._current_search = 0  # the number of the search that found the node in use
         self._current: Address | None = None
         self._lost: Address | None = None  # the node in use, if it has failed
         self._has_groups = False  # a node has sent a referral
-        self._is_referred_away = False  # by the Raft group in use
+        self._is_referred_away = False  # the Raft group in use has referred the client to another
         self._ttl_s = 0.0
         self._own_note = access.note if access.owns_note else None
         self._cluster, self._port_shift = "", 0  # as in the last Attached
@@ -145,27 +158,29 @@ class Dialer:
         return self._current
 
     def learn(self, texts: Iterable[str], sessions: int) -> None:
-        """Take a node's list of the cluster, and its number of sessions. Ignores malformed addresses, and those that `access`
-        refuses."""
+        """Record the cluster's addresses and its number of sessions, as reported by a node.
+
+        Malformed addresses, and addresses that `access` refuses, are ignored.
+        """
         self.placement.sessions, self.crowd_s = sessions, min(sessions * SESSION_S, CROWD_MAX_S)
-        if found := self._usable(texts):
-            self._endpoints.learn(found)
-            self.placement.nodes = tuple(found[:LEARNED_MAX])
+        if addresses := self._usable(texts):
+            self._endpoints.learn(addresses)
+            self.placement.nodes = tuple(addresses[:LEARNED_MAX])
         if self._own_note is not None and self._current is not None:
             nodes = self.placement.nodes
             for_commands = addresses_for_commands(self._own_note.url.addresses, nodes, self._current, self._port_shift)
             self._own_note.keep(Whereabouts(self._cluster, tuple(map(str, nodes or [self._current])), for_commands))
 
     def _usable(self, texts: Iterable[str]) -> list[Address]:
-        found = []
+        addresses = []
         for text in texts:
             try:
                 address = parse_address(text)
             except ClientError:
                 continue
             if self.access.refusal(address) is None:
-                found.append(address)
-        return found
+                addresses.append(address)
+        return addresses
 
     def lost(self) -> None:
         """Try the other nodes first, because the one in use does not serve any more."""
@@ -176,44 +191,49 @@ class Dialer:
     async def search(
         self, *, first: Address | None = None, others_only: bool = False, last: ClientStream | None = None
     ) -> AttachedStream:
-        """Try every node, starting with `first`. `others_only`: look for another leader than the node in use. `last`: the
-        stream that has ended, if `first` is its node. Raises NotFound."""
+        """Try every node, starting with `first`, and return the first stream that attaches. Raises NotFound.
+
+        With `others_only`, search for a leader other than the node in use. `last` is the previous stream to `first`, whose
+        connection may be reused.
+        """
         is_first = not self.placement.session
         try:
-            found = await self._search(first, others_only, last)
-        except NotFound as failed:
-            if others_only or failed.verdict is not None:
+            connection = await self._search(first, others_only, last)
+        except NotFound as failure:
+            if others_only or failure.verdict is not None:
                 raise
-            found = await self._search_noted(failed)
-        self._use(found)
-        if is_first and not found.attach.detour:
-            found = await self._settle(found)
-            if self.placement.names_no_node(found.address):
+            connection = await self._search_noted(failure)
+        self._use(connection)
+        # The client can rank the nodes only after the first attach has listed them.
+        if is_first and not connection.attach.detour:
+            connection = await self._move_new_session(connection)
+            if self.placement.names_no_node(connection.address):
                 nodes = ", ".join(map(str, self.placement.nodes))
                 _log.warning("the preferred node is unknown, so another one serves; prefer one of these addresses", nodes=nodes)
-        return found
+        return connection
 
-    async def _search_noted(self, failed: NotFound) -> AttachedStream:
-        """Try those addresses in the note that have not just failed. Raises NotFound."""
+    async def _search_noted(self, failure: NotFound) -> AttachedStream:
+        """Try the addresses in the note, except those that have just failed. Raises NotFound."""
         if (note := self.access.note) is None or not (self._own_note or self._cluster):
-            raise failed
-        noted, tried = await asyncio.to_thread(note.read), {address for address, _ in failed.failures}
+            raise failure
+        noted = await asyncio.to_thread(note.read)
+        tried = {address for address, _ in failure.failures}
         nodes = [address for address in self._usable(noted.nodes) if address not in tried]
         if not nodes or not (cluster := self._cluster or noted.cluster):
-            raise failed
+            raise failure
         try:
-            found = await self._search(None, False, None, Whereabouts(cluster, tuple(map(str, nodes))))
-        except NotFound as further:
-            raise NotFound([*failed.failures, *further.failures]) from None
+            connection = await self._search(None, False, None, Whereabouts(cluster, tuple(map(str, nodes))))
+        except NotFound as second_failure:
+            raise NotFound([*failure.failures, *second_failure.failures]) from None
         _log.warning(
-            "no node in the URL answers, but a noted one does; update the URL", url=str(note.url), node=str(found.address)
+            "no node in the URL answers, but a noted one does; update the URL", url=str(note.url), node=str(connection.address)
         )
-        return found
+        return connection
 
     async def better_node(self) -> Address | None:
-        """A node that ranks above the one in use, and would serve the session now."""
-        for address in await self._better():
-            if not await self._obstacle(address, _NO_SESSION_AT_LEADER, self._timeouts.proxy_s):
+        """Return a node that ranks above the current node and would serve the session now, if there is one."""
+        for address in await self._better_nodes():
+            if not await self._probe(address, _NO_SESSION_AT_LEADER, self._timeouts.proxy_s):
                 return address
         return None
 
@@ -227,7 +247,7 @@ class Dialer:
     def _attach_s(self) -> float:
         return self._timeouts.attach_s + 2 * self.crowd_s
 
-    async def _better(self) -> list[Address]:
+    async def _better_nodes(self) -> list[Address]:
         placement, nodes = self.placement, self.placement.unmeasured()
         times_s = await asyncio.gather(*[round_trip_s(node, self._timeouts.stagger_s) for node in nodes])
         for node, time_s in zip(nodes, times_s, strict=True):
@@ -236,35 +256,38 @@ class Dialer:
         assert self._current is not None
         return placement.better(self._current, is_proxied=self.is_proxied)
 
-    async def _settle(self, found: AttachedStream) -> AttachedStream:
-        """Resume the new session at a better node. The first attach must not be repeated: if it arrived late at a new
-        leader, it would open a second session."""
+    async def _move_new_session(self, connection: AttachedStream) -> AttachedStream:
+        """Move a new session to a better node, if one accepts it. Return the stream to use.
+
+        This resumes the session rather than repeating the first attach, which would open a second session if it arrived late at
+        a new leader.
+        """
         attach = pb.Attach()
-        attach.CopyFrom(found.attach)
-        attach.session, attach.secret, attach.new_secret = found.attached.session, found.attached.secret, b""
+        attach.CopyFrom(connection.attach)
+        attach.session, attach.secret, attach.new_secret = connection.attached.session, connection.attached.secret, b""
         attach.any_node, attach.any_proxy = self.placement.takes_any_node, False
         try:
-            for address in await self._better():
+            for address in await self._better_nodes():
                 try:
                     better = await self._attempt(address, attach, self._timeouts.proxy_s + self.crowd_s, None)
                 except StreamEnded as ended:
                     if ended.pending:  # more handshakes would not help a busy cluster
                         break
                 else:
-                    found.stream.abort()
+                    connection.stream.abort()
                     self._use(better)
                     return better
         except BaseException:
-            found.stream.abort()
+            connection.stream.abort()
             raise
-        return found
+        return connection
 
-    def _use(self, found: AttachedStream) -> None:
-        attached, placement = found.attached, self.placement
-        self._current, self._lost, self.is_proxied = found.address, None, attached.proxied
-        self._ttl_s, self._current_search = attached.ttl_ms / 1000, found.attach.search
+    def _use(self, connection: AttachedStream) -> None:
+        attached, placement = connection.attached, self.placement
+        self._current, self._lost, self.is_proxied = connection.address, None, attached.proxied
+        self._ttl_s, self._current_search = attached.ttl_ms / 1000, connection.attach.search
         self._is_referred_away, self._cluster, self._port_shift = False, attached.cluster, attached.port_shift
-        self._endpoints.prefer(found.address)
+        self._endpoints.prefer(connection.address)
         self.learn(attached.addresses, attached.sessions)
         placement.session, placement.is_snapshot = attached.session, bool(attached.snapshot)
         placement.leader = next(iter(self._usable([attached.leader])), None)
@@ -272,8 +295,11 @@ class Dialer:
     async def _search(
         self, first: Address | None, others_only: bool, last: ClientStream | None, noted: Whereabouts | None = None
     ) -> AttachedStream:
-        attach, avoid = self._attach(), self._current if others_only else None
-        if others_only:  # another address may lead to the leader in use, which then refuses this number
+        attach = self._attach()
+        avoid = self._current if others_only else None
+        # Another address may resolve to the current leader. Reusing the search number makes it refuse the attach, which would
+        # otherwise replace the live stream.
+        if others_only:
             attach.any_node, attach.search = False, self._current_search
         ranked = [address for address in self.placement.ranked() if address != self._lost]
         if self._lost is not None and (standby := self.standby.address) in ranked:
@@ -282,44 +308,57 @@ class Dialer:
         base_s = self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s
         if noted is not None:
             attach.cluster, order = noted.cluster, self._usable(noted.nodes)
-        turn = DialRound([first, *order] if first is not None and first != avoid else order)
+        dial_round = DialRound([first, *order] if first is not None and first != avoid else order)
         attempts: dict[asyncio.Task[AttachedStream], Address] = {}
         failures: list[tuple[Address, StreamEnded]] = []
-        may_detour, is_overdue = not (others_only or (attach.any_node and self.placement.has_proxies)), False
+        may_detour = not (others_only or (attach.any_node and self.placement.has_proxies))
+        is_overdue = False
         try:
             while True:
-                if may_detour and not turn and (followers := _detours(failures, is_overdue=is_overdue)):
-                    attach = copy.deepcopy(attach)  # attempts that are under way use the old one
-                    attach.detour, may_detour, base_s = True, False, self._timeouts.proxy_s
-                    turn.again(followers)
-                if not (turn or attempts):
+                if may_detour and not dial_round and (followers := _detours(failures, is_overdue=is_overdue)):
+                    attach = copy.deepcopy(attach)  # attempts in progress still use the original
+                    attach.detour = True
+                    may_detour = False
+                    base_s = self._timeouts.proxy_s
+                    dial_round.again(followers)
+                if not (dial_round or attempts):
                     break
-                if turn:
-                    address = turn.next()
+                if dial_round:
+                    address = dial_round.next()
                     is_connected = last is not None or (attach.any_node and address == self.standby.address)
                     stagger_s = base_s + self.crowd_s + (min(self.crowd_s, self._ttl_s * _TTL_PART) if is_connected else 0)
                     attempt = self._attempt(address, attach, self._attach_s, last)
-                    attempts[asyncio.create_task(attempt, name=f"attach at {address}")], last = address, None
-                wait_s = stagger_s if turn else self._timeouts.proxy_s + 2 * self.crowd_s if may_detour else None
-                was_last, failed = not turn, len(failures)
-                found = await self._outcome(attempts, turn, failures, avoid, wait_s)
-                is_overdue = was_last and len(failures) == failed
-                if found is not None:
-                    return found
-                if failures and _decides(failures[-1][1]):
+                    attempts[asyncio.create_task(attempt, name=f"attach at {address}")] = address
+                    last = None  # its connection belongs to the first address only
+                wait_s: float | None = None
+                if dial_round:
+                    wait_s = stagger_s
+                elif may_detour:
+                    # Without this limit, a silent leader would delay the detour until its attempt has timed out.
+                    wait_s = self._timeouts.proxy_s + 2 * self.crowd_s
+                was_last = not dial_round
+                failures_before = len(failures)
+                connection = await self._wait_for_attempt(attempts, dial_round, failures, avoid, wait_s)
+                is_overdue = was_last and len(failures) == failures_before
+                if connection is not None:
+                    return connection
+                if failures and _is_final(failures[-1][1]):
                     break
         finally:
             await self._abandon(attempts)
         raise NotFound(failures)
 
     async def try_credentials(self) -> str:
-        """Why the node in use would refuse a new stream; empty if it would not."""
+        """Return why the current node would refuse a new stream with the current credentials, or "" if it would not."""
         assert self._current is not None
-        return await self._obstacle(self._current, _NO_SESSION, self._timeouts.attach_s, is_proxy=self.is_proxied)
+        return await self._probe(self._current, _NO_SESSION, self._timeouts.attach_s, is_proxy=self.is_proxied)
 
-    async def _obstacle(self, address: Address, session: int, timeout_s: float, *, is_proxy: bool = False) -> str:
-        """Ask for a session that does not exist. A node notices that only after it has accepted the certificate and found a
-        grant."""
+    async def _probe(self, address: Address, session: int, timeout_s: float, *, is_proxy: bool = False) -> str:
+        """Return why a node would refuse this client, or "" if it would not.
+
+        The probe names a session that does not exist, so it does not disturb the real session. A node reports the missing
+        session only after it has accepted the certificate and found a grant.
+        """
         attach = self._attach()
         attach.session = session
         attach.any_node |= is_proxy
@@ -335,7 +374,8 @@ class Dialer:
         attach, placement = self._attach_message(), self.placement
         attach.process, attach.search = self._process, next(self._searches)
         placement.seed = attach.secret or attach.new_secret
-        attach.any_node, attach.any_proxy = placement.takes_any_node, placement.wish != LEADER and not placement.session
+        attach.any_node = placement.takes_any_node
+        attach.any_proxy = placement.wish != LEADER and not placement.session
         if self.access.token is not None:
             attach.token = self.access.token.current()
         return attach
@@ -348,37 +388,42 @@ class Dialer:
         stream, attached, asked_s = await open_stream(address, attach, timeout_s, self.access, last)
         return AttachedStream(stream, attach, attached, address, asked_s)
 
-    async def _outcome(
+    async def _wait_for_attempt(
         self,
         attempts: dict[asyncio.Task[AttachedStream], Address],
-        turn: DialRound,
+        dial_round: DialRound,
         failures: list[tuple[Address, StreamEnded]],
         avoid: Address | None,
         wait_s: float | None,
     ) -> AttachedStream | None:
-        """Wait for an attempt to end, or until the next may begin. Records failures; returns the first that has attached."""
+        """Wait up to `wait_s` for an attempt to finish. Record failures, and return the first stream that has
+        attached, if any.
+        """
         done, _ = await asyncio.wait(attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             address = attempts[task]
             try:
-                found = task.result()
+                connection = task.result()
             except StreamEnded as error:
                 del attempts[task]
-                ended = self._judge(address, error)
+                ended = self._classify(address, error)
                 failures.append((address, ended))
                 if ended.referral:
-                    turn.referred(address, self.placement.guessed([node.told_by(address) for node in ended.referral]))
+                    dial_round.referred(address, self.placement.guessed([node.told_by(address) for node in ended.referral]))
                     continue
-                turn.failed(address, None if ended.hint == avoid else ended.hint)
-                if _decides(ended):
+                dial_round.failed(address, None if ended.hint == avoid else ended.hint)
+                if _is_final(ended):
                     return None
             else:
                 del attempts[task]
-                return found
+                return connection
         return None
 
-    def _judge(self, address: Address, ended: StreamEnded) -> StreamEnded:
-        """Note a referral. "No such volume" is no verdict if it comes from a Raft group that cannot know."""
+    def _classify(self, address: Address, ended: StreamEnded) -> StreamEnded:
+        """Record a referral, and return the error that the search should act on.
+
+        "No such volume" is downgraded from a verdict if it comes from another Raft group, whose state may predate the volume.
+        """
         is_own_group = self._current is None or address in (self._current, *self.placement.nodes)
         if ended.referral:
             self._has_groups = True
@@ -395,5 +440,6 @@ class Dialer:
             task.cancel()
         await asyncio.wait(attempts)
         for task in attempts:
+            # An attempt may have attached before it was cancelled. Its connection would leak.
             if not task.cancelled() and task.exception() is None:
                 task.result().stream.abort()

@@ -16,16 +16,16 @@ from keelfs.protos import meta_pb2 as pb
 P = ParamSpec("P")
 R = TypeVar("R")
 
-#: `reset`: the stream has ended, or the lease on the caches has lapsed. This may come several times.
+#: A reason for `reset`: the stream has ended, or the lease on the caches has lapsed. It may be emitted several times in a row.
 LOST: Final = "lost"
-#: `reset`: the session has expired, with its locks and open files. Its changes and written data are still good, because the
-#: client wakes it. If that fails, EXPIRED follows.
+#: A reason for `reset`: the session has expired, and has lost its locks and open files. Its changes and written data remain
+#: valid, because the client wakes it. If that fails, EXPIRED follows.
 DORMANT: Final = "dormant"
-#: `reset`: the session is over, and the server has released everything that it held open.
+#: A reason for `reset`: the session is over, and the server has released everything that it held open.
 EXPIRED: Final = "expired"
-#: `reset`, after EXPIRED: the server denies access. Every request fails at once, until the next reset.
+#: A reason for `reset`, after EXPIRED: the server denies access. Every request fails at once, until the next reset.
 DENIED: Final = "denied"
-#: `reset`: a new stream has resumed or replaced the session. It has answered nothing yet.
+#: A reason for `reset`: a new stream has resumed or replaced the session. It has answered nothing yet.
 RECONNECTED: Final = "reconnected"
 
 
@@ -41,14 +41,14 @@ class Event(Generic[P, R]):
         self._listeners = (*self._listeners, listener)
 
     def unsubscribe(self, listener: Callable[P, R]) -> None:
-        self._listeners = tuple(one for one in self._listeners if one != listener)
+        self._listeners = tuple(subscribed for subscribed in self._listeners if subscribed != listener)
 
     def emit(self, *args: P.args, **kwargs: P.kwargs) -> None:
         for listener in self._listeners:
             listener(*args, **kwargs)
 
     def ask(self, *args: P.args, **kwargs: P.kwargs) -> list[R]:
-        """Like `emit`, and returns the listeners' results."""
+        """Call all listeners, and return their results."""
         return [listener(*args, **kwargs) for listener in self._listeners]
 
 
@@ -56,16 +56,16 @@ class SessionEvents:
     def __init__(self) -> None:
         #: The leader has accepted an attach. The session's number is still the old one: 0 if the session is new.
         self.attached: Event[[Attachment], None] = Event()
-        #: A new stream takes frames.
+        #: A new stream is ready to send frames.
         self.stream_started: Event[[], None] = Event()
-        #: Notifications may have been missed, so the caches must go. The argument is one of the reasons above.
+        #: Notifications may have been missed, so the caches must be dropped. The argument is one of the reasons above.
         self.reset: Event[[str], None] = Event()
         #: The session is over, and its unanswered requests have failed with this error.
         self.session_ended: Event[[FsError], None] = Event()
         #: A new session begins in a state that may lack changes which were synced in the last one.
         self.gone_back: Event[[], None] = Event()
 
-        #: An invalidation, a recall, or news about locks and quotas. It comes before the answers of the same frame.
+        #: An invalidation, a recall, or an update on locks or quotas. It is emitted before the answers of the same frame.
         self.notification: Event[[pb.Notification], None] = Event()
         #: The notifications of a frame again, after its answers.
         self.frame_delivered: Event[[Sequence[pb.Notification]], None] = Event()
@@ -74,15 +74,19 @@ class SessionEvents:
         #: The members of the cache group have changed. The argument is a serialized GroupChange.
         self.group_changed: Event[[bytes], None] = Event()
 
-        #: Asked before the session is resumed: the versions of open files, for Attach.seen_files.
+        #: Asked before the session is resumed. Listeners return the versions of open files, for Attach.seen_files.
         self.seen_files: Event[[], Sequence[pb.SeenFile]] = Event()
-        #: Asked before the first frame on a stream, which lets other mounts' changes return: what to wait for, if anything.
+        #: Asked before the first frame on a stream, which lets other mounts' changes return. Listeners return an awaitable that
+        #: delays the frame, or None.
         self.before_stream: Event[[], Awaitable[None] | None] = Event()
-        #: Asked before the lease on the caches rests: whether something may be used without a call of `check_lease`.
+        #: Asked before the lease on the caches rests. Listeners return whether cached state may be used without a call of
+        #: `check_lease`.
         self.needs_lease: Event[[], bool] = Event()
-        #: Asked before invalidations are acknowledged: what to wait for until they are in effect. None: they are.
+        #: Asked before invalidations are acknowledged. Listeners return an awaitable that completes when the invalidations are
+        #: in effect, or None if they already are.
         self.in_effect: Event[[Sequence[pb.Notification]], Awaitable[None] | None] = Event()
-        #: Asked then, too: whether they concern an open file whose Open the service may not have yet.
+        #: Asked before invalidations are acknowledged. Listeners return whether these affect an open file whose Open the
+        #: service may not have received yet.
         self.holds_follow: Event[[Sequence[pb.Notification]], bool] = Event()
         #: Asked before changes wait for a quantum: whether the kernel uses names of this directory without a lookup.
         self.caches_names: Event[[int], bool] = Event()

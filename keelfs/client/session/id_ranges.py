@@ -27,37 +27,40 @@ _RETURNED_MAX: Final = 1024  # the service accepts no more at a time
 
 class IdRanges:
     def __init__(self, client: MetaApi, kind: int, count: int = RANGE, low_water: int = LOW_WATER) -> None:
-        self.floor = 0  # lower numbers are given up
+        self.floor = 0  # lower numbers are no longer issued
         self._client = client
         self._kind = kind
         self._count = count
         self._low_water = low_water
         self._ranges: deque[range] = deque()
-        self._left = 0
+        self._remaining = 0
         self._allocation: asyncio.Future[pb.Response] | None = None
-        self._firsts: list[int] = []  # of slice ranges with numbers that are not settled, ascending
-        self._unsettled: dict[int, int] = {}  # first -> how many
+        self._range_starts: list[int] = []  # the starts of slice ranges that have unsettled numbers, ascending
+        self._unsettled: dict[int, int] = {}  # the count of unsettled numbers, by the start of their range
         self._returned: list[int] = []
 
     def take(self, *, checkable: bool = False) -> int | None:
-        """Return a number never issued before, or None if there is none right now (an allocation is then under way).
-        `checkable`: for a copy that the leader is to check."""
+        """Return a number never issued before, or None if there is none right now (an allocation is then in flight).
+
+        Set `checkable` to get a slice number for a copy that the leader is to check.
+        """
         while (number := self._take_any()) is not None and self._kind == SLICES and is_checkable(number) != checkable:
+            # A skipped number must be settled too, or its range would never be returned.
             self.settled(number)
         return number
 
     def _take_any(self) -> int | None:
-        if self._left <= self._low_water and self._allocation is None:
+        if self._remaining <= self._low_water and self._allocation is None:
             self._request_range()
-        if not self._left:
+        if not self._remaining:
             return None
-        first = self._ranges[0]
-        number = first[0]
-        self._left -= 1
-        if len(first) == 1:
+        oldest_range = self._ranges[0]
+        number = oldest_range[0]
+        self._remaining -= 1
+        if len(oldest_range) == 1:
             self._ranges.popleft()
         else:
-            self._ranges[0] = first[1:]
+            self._ranges[0] = oldest_range[1:]
         return number
 
     async def next(self, *, checkable: bool = False) -> int:
@@ -69,61 +72,62 @@ class IdRanges:
     async def available(self) -> None:
         """Wait for the allocation that is under way, after `take` has returned None. Raises FsError if it fails."""
         if self._allocation is not None:
-            await _answered(self._allocation)
+            await _wait_for_allocation(self._allocation)
 
     def settled(self, number: int) -> None:
         """Record that a slice is committed, or never will be. A range is returned when all its numbers are settled."""
-        at = bisect_right(self._firsts, number) - 1
-        if at < 0:
+        index = bisect_right(self._range_starts, number) - 1
+        if index < 0:
             return  # from a previous session
-        first = self._firsts[at]
+        first = self._range_starts[index]
         self._unsettled[first] -= 1
         if not self._unsettled[first]:
-            del self._unsettled[first], self._firsts[at]
+            del self._unsettled[first], self._range_starts[index]
             self._returned.append(first)
 
     def skip_to(self, first: int) -> None:
-        """Give up the slice numbers below `first`, also those that arrive later."""
+        """Discard the slice numbers below `first`, including those in ranges that arrive later."""
         self.floor = first
         while self._ranges and self._ranges[0][0] < first:
             skipped = self._ranges.popleft()
-            self._left -= len(skipped)
+            self._remaining -= len(skipped)
             for number in skipped:
                 self.settled(number)
 
     def clear(self) -> None:
         """Drop all ranges, which have ended with the session."""
         self._ranges.clear()
-        self._firsts.clear()
+        self._range_starts.clear()
         self._unsettled.clear()
         self._returned.clear()
-        self._left = 0
+        self._remaining = 0
         self._allocation = None
 
     def _request_range(self) -> None:
         returned, self._returned = self._returned[:_RETURNED_MAX], self._returned[_RETURNED_MAX:]
-        wanted = pb.AllocateIds(kind=pb.IdKind.ValueType(self._kind), count=self._count, returned=returned)
-        allocation = self._client.change(pb.Request(allocate_ids=wanted))
+        allocate = pb.AllocateIds(kind=pb.IdKind.ValueType(self._kind), count=self._count, returned=returned)
+        allocation = self._client.change(pb.Request(allocate_ids=allocate))
         self._allocation = allocation
         allocation.add_done_callback(self._on_allocated)
 
     def _on_allocated(self, allocation: asyncio.Future[pb.Response]) -> None:
-        current = allocation is self._allocation
-        if current:
+        # An allocation from before `clear` belongs to the old session, whose numbers the new session may not use.
+        is_current = allocation is self._allocation
+        if is_current:
             self._allocation = None
-        if allocation.cancelled() or allocation.exception() is not None or not current:
+        if allocation.cancelled() or allocation.exception() is not None or not is_current:
             return
         response = allocation.result()
         if response.id_count:
             self._ranges.append(range(response.first_id, response.first_id + response.id_count))
-            self._left += response.id_count
+            self._remaining += response.id_count
             if self._kind == SLICES:
-                self._firsts.append(response.first_id)
+                self._range_starts.append(response.first_id)
                 self._unsettled[response.first_id] = response.id_count
-                self.skip_to(self.floor)  # a repeated request gets its first answer
+                self.skip_to(self.floor)  # a resent request gets its original range, which may be below the floor
 
 
-async def _answered(allocation: asyncio.Future[pb.Response]) -> None:
+async def _wait_for_allocation(allocation: asyncio.Future[pb.Response]) -> None:
     """Wait for an allocation that others await too. Cancelling one waiter does not cancel it for the others."""
     await asyncio.wait([allocation])
     if not allocation.result().id_count:

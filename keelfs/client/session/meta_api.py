@@ -39,42 +39,58 @@ class MetaApi(Protocol):
         """Send a read. The future raises FsError. Do not keep the response: it shares its frame's memory."""
 
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        """Send a change, applied exactly once even if cancelled. The future raises FsError; a result means durable, except
-        under a lease. For a lock that may wait, this sets `request.seq` at once."""
+        """Send a change, which is applied exactly once even if the future is cancelled.
+
+        The future raises FsError. On success the change is durable, unless it was made under an exclusive lease. For a lock
+        request that may wait, `request.seq` is set before this returns.
+        """
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
-        """A future that completes when all changes that were answered so far are durable; None if they are. Raises EIO if
-        changes under a lease were lost. `ino`: the inode that is being synced."""
+        """Return a future that completes when all changes answered so far are durable, or None if they already are.
+
+        `ino` is the inode that is being synced. The future raises EIO if changes under a lease were lost.
+        """
 
     def visible(self, ino: int) -> Awaitable[None] | None:
-        """An awaitable that completes when all other mounts show the answered changes of this file's contents; None if they do.
-        Do not await it while holding the file's lock or a kernel page: the other mount may wait for this one to drop pages."""
+        """Return an awaitable that completes when all other mounts see the answered changes of this file's contents.
+
+        Return None if they already do. Awaiting it while holding the file's lock or a kernel page can deadlock, because another
+        mount may be waiting for this mount to drop pages.
+        """
 
     def check_lease(self) -> Awaitable[None] | None:
-        """Emit `reset` now if the lease on the caches has lapsed. If it only rests, the caller must await the result before it
-        uses them. Callers that cannot wait answer `events.needs_lease`."""
+        """Check the lease before the caches are used, and emit `reset` if it has lapsed.
+
+        If the lease is resting and needs a renewal, return an awaitable that the caller must await first. Callers that cannot
+        wait must keep the lease from resting, through `events.needs_lease`.
+        """
 
     def trusted_s(self) -> float:
-        """The seconds left on the latest stream's lease, even if that stream has ended. Until then, changes to what it has
-        watched wait for this mount."""
+        """Return the seconds left on the latest stream's lease, even if that stream has ended.
+
+        For that long, other mounts' changes to anything that the stream has watched wait for this mount.
+        """
 
     def drained(self) -> asyncio.Future[None] | None:
         """Like `settled`, but leaves it to fsync to report lost changes."""
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        """A future that completes when a crash would leave a new file whole or absent. A close awaits it after the commit."""
+        """Return a future that completes once a crash would leave a new file whole or absent, or None if that is true already.
+
+        A close awaits it after committing the file's data.
+        """
 
     def is_leased(self, ino: int) -> bool:
         """Whether an exclusive lease of this mount covers the inode. Then `hold` is enough to keep it open."""
 
     def write_back_bytes(self, ino: int) -> int:
-        """How much data a commit of this file may carry, to be stored in the background."""
+        """Return how many bytes of data a commit of this file may carry, to be uploaded in the background."""
 
     def hold(self, ino: int) -> None:
         """Add a reference that keeps the inode open at the server. The answer to an Open or a Create adds one by itself."""
 
     def release(self, ino: int) -> None:
-        """Drop a reference. After the last one the server is told, some time later."""
+        """Drop a reference to an inode. Some time after the last reference is dropped, the server is notified."""
 
 
 class CommandSession(Protocol):

@@ -119,9 +119,14 @@ class MetaClient:
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`options`: fields to set in every Attach, such as `consistency`. `router`: with one, the client takes exclusive
-        leases. `node`: see Placement.wish."""
-        access, timeouts, clock = access or ConnectionSecurity(), timeouts or Timeouts(), clock or LoopClock()
+        """Create a client that is not attached yet.
+
+        `options` has fields to set in every Attach, such as `consistency`. The client takes exclusive leases only if `router`
+        is given. `node` is the preferred node (Placement.wish).
+        """
+        access = access or ConnectionSecurity()
+        timeouts = timeouts or Timeouts()
+        clock = clock or LoopClock()
         self.url = url
         self.attachment = Attachment()
         self.events = events = SessionEvents()
@@ -132,7 +137,7 @@ class MetaClient:
         self.receiver = receiver = FrameReceiver(session, sender, dialer, events, clock)
         self.connector = Connector(url, session, dialer, sender, receiver, events, clock, rng or random.Random(), timeouts)
         self.time = receiver.time
-        self.check_lease = receiver.check_lease  # no method around it: every request of the kernel calls it
+        self.check_lease = receiver.check_lease  # bound directly, for speed: every request of the kernel calls it
         self.trusted_s = receiver.trusted_s
         self.inode_ids = IdRanges(self, INODES)
         self.slice_ids = IdRanges(self, SLICES)
@@ -142,6 +147,7 @@ class MetaClient:
         self._timeouts = timeouts
         self._visibility = Visibility(sender)
         session.on_unacknowledged = self._visibility.unacknowledged
+        # These listeners subscribe first, so that all others see the current attachment and leases (events.py).
         events.attached.subscribe(self._attached)
         events.session_ended.subscribe(self._session_ended)
         self.router = None if router is None else router(self)
@@ -162,8 +168,10 @@ class MetaClient:
         return client
 
     async def connect_beside(self, volume: str, others: Iterable[Address], connect: Connect) -> MetaClient:
-        """Attach to another volume of the cluster, with the same options. `others`: nodes of other Raft groups, in case this
-        one is down. Raises ClientError."""
+        """Attach to another volume of the cluster, with the same options. Raises ClientError.
+
+        `others` has nodes of other Raft groups, in case this client's group is down.
+        """
         dialer = self.dialer
         url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes, *others))), volume)
         node, access = dialer.placement.wish, replace(dialer.access, owns_note=False)
@@ -236,12 +244,18 @@ class MetaClient:
             self.router.released(ino)
 
     def make_conditional(self, versions: dict[int, int]) -> None:
-        """Have commits of these files refused if another mount has written the file since its version; with 0, always."""
-        # A file that was leased has a local version. The service has given its changes later ones.
-        least = 0 if self.router is None else self.router.version
-        self.session.make_conditional(
-            {ino: max((version and max(version, least)) >> VERSION_SHIFT, 1) for ino, version in versions.items()}
-        )
+        """Make commits of these files fail if another mount has written the file since the given version.
+
+        `versions` maps inodes to versions. With version 0, the commits always fail.
+        """
+        # A file that was leased has a local version, and the service has given the same changes higher versions. Without this
+        # lower bound, the mount's own changes would look like a conflict.
+        min_version = 0 if self.router is None else self.router.version
+        conditions: dict[int, int] = {}
+        for ino, version in versions.items():
+            seen_version = max(version, min_version) if version else 0
+            conditions[ino] = max(seen_version >> VERSION_SHIFT, 1)  # 0 would mean no condition
+        self.session.make_conditional(conditions)
 
     def forget_all(self) -> None:
         """Drop all caches and leases, because they show changes that the service does not have."""
@@ -263,16 +277,16 @@ class MetaClient:
         return None if self.router is None else self.router.closing(ino)
 
     def commit_here(self, request: pb.Request) -> pb.Response | None:
-        """Apply a commit under a lease. None: it would have to wait, or is refused; use `change` then."""
+        """Apply a commit under a lease, without waiting. Return None if it would wait or is refused; then use `change`."""
         if self.attachment.terms.squash:
             self.attachment.terms.map_user(request, change=True)
         return None if self.router is None else self.router.commit_here(request)
 
     def write_back_bytes(self, ino: int) -> int:
-        """How much data a commit of this file may carry, to be stored in the background."""
+        """Return how many bytes of data a commit of this file may carry, to be uploaded in the background."""
         return 0 if self.router is None else self.router.write_back_bytes(ino)
 
-    # for the parts
+    # callbacks for the client's components
 
     def _attach_message(self) -> pb.Attach:
         attach = self.session.attach(self.url.volume, self.url.subdir, self._name)

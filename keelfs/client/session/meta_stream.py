@@ -1,4 +1,4 @@
-"""Attaches to a node, and classifies and explains the ends of streams, so that the rest of the client knows what to do next."""
+"""Attaches to a node, and classifies why a stream has ended, so that the rest of the client knows what to do next."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _BY_REASON: Final = {
     "no-session": StreamEnd.SESSION_OVER,
     "gone-back": StreamEnd.SESSION_OVER,
     "session-expired": StreamEnd.SESSION_OVER,
-    "bad-frame": StreamEnd.SESSION_OVER,  # a bug of ours: sending the same frame again would fail again
+    "bad-frame": StreamEnd.SESSION_OVER,  # a bug in the client: resending the frame would fail again
     "taken-over": StreamEnd.TAKEN_OVER,
     "no-volume": StreamEnd.NO_VOLUME,
     "no-subdir": StreamEnd.NO_DIRECTORY,
@@ -61,23 +61,29 @@ _BY_REASON: Final = {
     "wrong-secret": StreamEnd.DENIED,
     "protocol": StreamEnd.INCOMPATIBLE,
 }
-#: For an end without a known reason.
+#: Classifies an End frame that has no reason.
 _BY_CODE: Final = {
     pb.End.INVALID_ARGUMENT: StreamEnd.INCOMPATIBLE,
     pb.End.NOT_FOUND: StreamEnd.NO_VOLUME,
     pb.End.PERMISSION_DENIED: StreamEnd.DENIED,
 }
 
-#: A node that rejects a certificate closes the connection each time. A crowded one does that to a slow connection, once.
+#: A node that rejects a certificate closes the connection every time. A crowded node may also close a slow connection, so a
+#: second try tells the two apart.
 _TRIES_IF_CUT: Final = 2
 #: A node rejects a certificate at once. An overloaded one keeps a connection waiting for seconds before it closes it.
 _REJECTED_WITHIN_S: Final = 2.0
 
 
 class StreamEnded(ClientError):
-    """The stream has ended. `end` classifies the cause, the text is for people. `verdict`: the service itself reported it, so
-    it applies to the whole cluster, not only to this connection. `hint`: the leader, according to this node. `pending`: there
-    was no answer, and the attach may still take effect. `reset`: the node has reset the connection, as a busy follower does."""
+    """The stream has ended. `end` classifies the cause, and the text is for users.
+
+    - `verdict` is set if the service itself reported the cause, which then applies to the whole cluster and not only to this
+      connection.
+    - `hint` is the leader, according to this node.
+    - `pending` is set if there was no answer, so the attach may still take effect.
+    - `reset` is set if the node has reset the connection, as a busy follower does.
+    """
 
     reason = junction = ""  # as in End
 
@@ -106,27 +112,31 @@ class StreamEnded(ClientError):
 async def open_stream(
     address: Address, attach: pb.Attach, timeout_s: float, access: ConnectionSecurity, last: ClientStream | None = None
 ) -> tuple[ClientStream, pb.Attached, float]:
-    """Connect to a node and attach. Also returns the `lease_time` at which the attach was sent. Raises StreamEnded.
-    `last`: an earlier stream to this node, whose connection is used if it stays."""
-    if (why := access.refusal(address)) is not None:
-        raise StreamEnded(StreamEnd.DENIED, why)
+    """Connect to a node and attach. Raises StreamEnded.
+
+    Return the stream, the node's answer, and the `lease_time` at which the attach was sent. `last` is an earlier stream to this
+    node, whose connection is reused if the node has kept it open.
+    """
+    if (reason := access.refusal(address)) is not None:
+        raise StreamEnded(StreamEnd.DENIED, reason)
     tls = access.tls.current() if access.tls is not None else None
     for _ in range(_TRIES_IF_CUT):
         if (opened := await _open(address, attach, timeout_s, tls, last)) is not None:
             return opened
-    why = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
-    raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {why}")
+    reason = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
+    raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {reason}")
 
 
 async def _open(
     address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None, last: ClientStream | None
 ) -> tuple[ClientStream, pb.Attached, float] | None:
-    """Connect to a node and attach. None if the node has closed a TLS connection at once, without an answer."""
+    """Try once to connect and attach. Return None if the node has closed a TLS connection at once, without an answer."""
     stream, began_s = None, lease_time()
     try:
         async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
             stream = last if last is not None and last.stays else await ClientStream.connect(address.host, address.port, tls)
-            asked_s = lease_time()  # only now: a busy node lets a connection wait for longer than a lease lasts
+            # The lease counts from here, after the connect. A busy node can delay a connection for longer than a lease lasts.
+            asked_s = lease_time()
             attached = await stream.attach(attach)
     except TimeoutError:
         raise StreamEnded(StreamEnd.LOST, f"no answer within {timeout_s:g} s", pending=True) from None
@@ -139,8 +149,8 @@ async def _open(
         if tls is None:
             raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
         if (waited_s := lease_time() - began_s) > _REJECTED_WITHIN_S:
-            why = f"{_CLOSED} after {waited_s:.0f} s without an answer; it may be overloaded"
-            raise StreamEnded(StreamEnd.LOST, why, pending=True, reset=True) from None
+            reason = f"{_CLOSED} after {waited_s:.0f} s without an answer; it may be overloaded"
+            raise StreamEnded(StreamEnd.LOST, reason, pending=True, reset=True) from None
         return None
     if attached.protocol != PROTOCOL or not attached.session or not attached.root:
         stream.abort()
@@ -149,8 +159,11 @@ async def _open(
 
 
 async def round_trip_s(address: Address, timeout_s: float) -> float | None:
-    """The time of a TCP handshake, or None without an answer. The kernel times it: a busy process would add delays."""
-    with contextlib.suppress(OSError):  # TimeoutError is one
+    """Return the duration of a TCP handshake, or None if the node does not answer.
+
+    The kernel's measurement is used, because a busy process would add its own delays.
+    """
+    with contextlib.suppress(OSError):  # includes TimeoutError
         async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
             transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address.host, address.port)
         with contextlib.closing(transport):
@@ -160,7 +173,7 @@ async def round_trip_s(address: Address, timeout_s: float) -> float | None:
 
 
 def explained(ended: Disconnected) -> StreamEnded:
-    """Say what the end of a stream means and what to do about it."""
+    """Translate a disconnect into a StreamEnded, which classifies the cause and explains it to the user."""
     if ended.end is not None:
         return _from_end_frame(ended.end)
     match ended.cause:
@@ -173,7 +186,7 @@ def explained(ended: Disconnected) -> StreamEnded:
         case socket.gaierror() as error:
             return StreamEnded(StreamEnd.LOST, f"its name cannot be resolved: {error.strerror}")
         case FrameTooLong() | DecodeError():
-            return StreamEnded(StreamEnd.LOST, f"the server sent what cannot be understood: {ended.cause}")
+            return StreamEnded(StreamEnd.LOST, f"the server sent an invalid frame: {ended.cause}")
         case OSError() as error:
             return StreamEnded(StreamEnd.LOST, error.strerror or str(error) or _CLOSED, reset=error.errno == errno.ECONNRESET)
         case _:
@@ -182,9 +195,9 @@ def explained(ended: Disconnected) -> StreamEnded:
 
 def _from_end_frame(end: pb.End) -> StreamEnded:
     """Translate the server's last frame."""
-    what = _BY_REASON.get(end.reason)
-    if what is None:
-        what = StreamEnd.LOST if end.reason else _BY_CODE.get(end.code, StreamEnd.LOST)
+    cause = _BY_REASON.get(end.reason)
+    if cause is None:
+        cause = StreamEnd.LOST if end.reason else _BY_CODE.get(end.code, StreamEnd.LOST)
     detail = end.detail or _CLOSED
     hint = None
     if end.leader:
@@ -197,19 +210,19 @@ def _from_end_frame(end: pb.End) -> StreamEnded:
         with contextlib.suppress(ClientError):
             referral.append(parse_address(text))
     text = f"{detail} ({end.reason})" if end.reason else detail
-    ended = StreamEnded(what, text, verdict=True, hint=hint, request=end.request, referral=tuple(referral))
+    ended = StreamEnded(cause, text, verdict=True, hint=hint, request=end.request, referral=tuple(referral))
     ended.reason, ended.junction = end.reason, end.junction
     return ended
 
 
 def _tls_failure(error: ssl.SSLError) -> StreamEnded:
     if isinstance(error, ssl.SSLCertVerificationError):
-        why = error.verify_message
+        detail = error.verify_message
         if error.verify_code == _EXPIRED:
             return StreamEnded(
                 StreamEnd.DENIED, "its certificate has expired; make a new one for the node with: keelfs cluster certs renew"
             )
-        return StreamEnded(StreamEnd.DENIED, f"its certificate was not signed by the CA in --tls-ca: {why}")
+        return StreamEnded(StreamEnd.DENIED, f"its certificate was not signed by the CA in --tls-ca: {detail}")
     reason = (error.reason or str(error)).lower().replace("_", " ")
     if "alert" in reason:
         return StreamEnded(StreamEnd.DENIED, f"it does not accept this client's certificate (--tls-cert): {reason}")

@@ -1,4 +1,4 @@
-"""A mount's note of where its cluster is: a file that outlives the process and a reboot.
+"""A mount's *note*: a file with its cluster's current addresses, which survives restarts and reboots.
 
     {"url": "keel://10.0.0.1:7420/team", "cluster": "...", "nodes": ["10.0.0.4:7420", "10.0.0.5:7420"], "for_commands": [...]}
 
@@ -46,17 +46,21 @@ class Whereabouts(NamedTuple):
 def addresses_for_commands(
     named: Sequence[Address], nodes: Sequence[Address], current: Address, port_shift: int
 ) -> tuple[str, ...]:
-    """The addresses that a mount's URL should have now. `named`: those that it has. `nodes`: those of the volume's Raft group,
-    whose ports are `port_shift` above those of the first group. `current`: the address in use."""
-    if current not in nodes:  # a single server, or behind a translation of addresses
+    """Return the addresses that a mount's URL should have now.
+
+    `named` has the addresses in the URL, and `current` is the address in use. `nodes` has the addresses of the volume's Raft
+    group, whose ports are `port_shift` above those of the first group.
+    """
+    if current not in nodes:  # a single server, or a cluster behind NAT
         if current in named:
             return tuple(map(str, named))
         nodes = [current]
     members = [replace(node, port=node.port - port_shift) for node in nodes]
-    # A host name may be another name of a member. A number that no member has may belong to another cluster by now.
-    # A further group need not be on all nodes, so it cannot tell.
+    # Keep host names, which may be aliases of members. Drop IP addresses that no member has, which may belong to another
+    # cluster by now. A Raft group other than the first need not run on all nodes, so in that case keep every address.
     others = [address for address in named if port_shift or not _is_numeric(address.host)]
-    return tuple(dict.fromkeys(map(str, (*(address for address in named if address in members), *members, *others))))
+    named_members = [address for address in named if address in members]
+    return tuple(dict.fromkeys(map(str, (*named_members, *members, *others))))
 
 
 def _is_numeric(host: str) -> bool:
@@ -64,76 +68,78 @@ def _is_numeric(host: str) -> bool:
 
 
 class MemoryNote:
-    """Where the sessions of this process have last seen the cluster of `url`."""
+    """A note in memory, with the addresses at which this process's sessions last saw the cluster of `url`."""
 
     path: Path | None = None
 
     def __init__(self, url: VolumeUrl) -> None:
         self.url: Final = url
-        self._kept = Whereabouts()
+        self._whereabouts = Whereabouts()
 
     def read(self) -> Whereabouts:
-        return self._kept
+        return self._whereabouts
 
-    def keep(self, now: Whereabouts) -> None:
-        self._kept = now
+    def keep(self, whereabouts: Whereabouts) -> None:
+        self._whereabouts = whereabouts
 
 
 @lru_cache(1024)
 def shared_note(volume: VolumeUrl) -> MemoryNote:
-    """The note for all of this process's clients of a volume. A forked child inherits it."""
+    """Return the note that all of this process's clients of a volume share. A forked child inherits it."""
     return MemoryNote(volume)
 
 
 class NodeNote(MemoryNote):
-    """The note of the mount of `url`."""
+    """The note of a mount of `url`, stored in the file `path`."""
 
     def __init__(self, path: Path, url: VolumeUrl) -> None:
         super().__init__(url)
         self.path: Path = path
-        self._complaint = ""
-        self._writer = ThreadPoolExecutor(1, "note")  # one, so that the newest list is written last
+        self._last_error = ""
+        self._writer = ThreadPoolExecutor(1, "note")  # a single thread, so that the newest list is written last
 
     def read(self) -> Whereabouts:
-        """Read the note; empty if the file is missing, invalid or not to be trusted, or about another URL. Blocks."""
+        """Read the note. The result is empty if the file is missing, invalid, untrusted or for another URL. This
+        call blocks.
+        """
         try:
             # After `sudo -E`, root's note is in the home of a plain user, who must not choose the servers of root's commands.
             with open(self.path, "rb", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
                 status = os.fstat(file.fileno())
                 if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:
                     raise ValueError("another user can change it; give it to the mount's user, with mode 600")
-                found = json.loads(file.read(_BYTES_MAX))
-            if not isinstance(found["nodes"], list):
+                fields = json.loads(file.read(_BYTES_MAX))
+            if not isinstance(fields["nodes"], list):
                 raise TypeError("'nodes' is not a list")
-            if found["url"] == str(self.url):
-                lists = (tuple(map(str, found.get(name, ())[:LEARNED_MAX])) for name in ("nodes", "for_commands"))
-                return Whereabouts(str(found["cluster"]), *lists)
+            if fields["url"] == str(self.url):
+                lists = (tuple(map(str, fields.get(name, ())[:LEARNED_MAX])) for name in ("nodes", "for_commands"))
+                return Whereabouts(str(fields["cluster"]), *lists)
         except FileNotFoundError:
             pass
         except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
-            if self._complaint != repr(error):
-                self._complaint = repr(error)
-                _log.warning("the note of the cluster's nodes cannot be read", path=str(self.path), why=self._complaint)
+            if self._last_error != repr(error):
+                self._last_error = repr(error)
+                _log.warning("the note of the cluster's nodes cannot be read", path=str(self.path), why=self._last_error)
         return Whereabouts()
 
-    def keep(self, now: Whereabouts) -> None:
+    def keep(self, whereabouts: Whereabouts) -> None:
         """Write the note in the background, if it has changed."""
-        if now != self._kept:
-            self._kept = now
-            self._writer.submit(self._write, now)
+        if whereabouts != self._whereabouts:
+            self._whereabouts = whereabouts
+            self._writer.submit(self._write, whereabouts)
 
     def remove_if_needless(self) -> None:
-        """Remove the note after an unmount, if it says no more than the URL."""
+        """Remove the note after an unmount, if all its addresses are in the URL anyway."""
         if set(self.read().nodes) <= set(map(str, self.url.addresses)):
             with contextlib.suppress(OSError):
                 self.path.unlink()
 
-    def _write(self, now: Whereabouts) -> None:
-        if now == self.read():
+    def _write(self, whereabouts: Whereabouts) -> None:
+        if whereabouts == self.read():
             return
         try:
             make_directory(self.path.parent)
             with drafting(self.path) as file:
-                file.write(json.dumps({"url": str(self.url), **now._asdict()}, indent=1).encode() + b"\n")
+                file.write(json.dumps({"url": str(self.url), **whereabouts._asdict()}, indent=1).encode() + b"\n")
         except OSError as error:
             _log.info("the cluster's nodes cannot be noted, so the next start needs one of those in the URL", why=str(error))

@@ -1,7 +1,7 @@
 """Decides which node should serve a client (docs/internals/proxies.md, "Which node serves a mount"). Pure logic.
 
-Each session ranks the nodes by a hash of both (rendezvous hashing). So sessions spread evenly without asking anybody, those of
-a dead node spread over the others, and a new node takes only its share.
+Each session ranks the nodes by a hash of the session and the node (rendezvous hashing). So sessions spread evenly without
+coordination, the sessions of a dead node spread over the others, and a new node takes only its share.
 """
 
 from __future__ import annotations
@@ -17,29 +17,33 @@ from keelfs.client.volume_url import Address, parse_address
 from keelfs.protos.referral import PORT_SHIFTS
 from keelfs.protos.session_limits import CROWD
 
-#: What a user may ask for, besides the address of a node.
+#: The values of --prefer-node, besides the address of a node.
 AUTO: Final = "auto"
 LEADER: Final = "leader"
 
-#: Up to so many sessions, mounts of live trees stay at the leader, because a proxy costs each change one more hop.
+#: Up to this many sessions, mounts of live trees stay at the leader, because a proxy costs each change one more hop.
 FEW: Final = 64
-#: A node is far if a round trip takes twice as long as to the nearest one, and so much longer. Zones of one region are near.
+#: A node is far if its round trip exceeds twice that of the nearest node by this much. Zones of one region count as near.
 _FAR_S: Final = 0.003
-#: One round trip may be slow by chance, so a client measures a far node so many times.
+#: One round trip may be slow by chance, so a client measures a far node this many times.
 _MEASUREMENTS: Final = 3
 
 
 @dataclass(slots=True)
 class Placement:
-    """Ranks the nodes for a client. `wish`: AUTO, LEADER or an address. The other fields are learned. Raises ClientError."""
+    """Ranks the nodes for a client.
+
+    `wish` is the user's preference: AUTO, LEADER or an address. An invalid address raises ClientError. The other fields are
+    learned from the cluster.
+    """
 
     wish: str = LEADER
     is_snapshot: bool = False
     session: int = 0  # 0 until the first attach
-    sessions: int = 0  # of the cluster, about
+    sessions: int = 0  # the approximate number of sessions in the cluster
     nodes: tuple[Address, ...] = ()
     leader: Address | None = None  # None if the cluster has no proxies
-    round_trips_s: dict[Address, float] = field(default_factory=dict)  # the shortest, of the nodes that have been reached
+    round_trips_s: dict[Address, float] = field(default_factory=dict)  # the shortest round trip to each node reached
     seed: bytes = field(default=b"", repr=False)  # the session's secret, which the client knows before its first attach
     _named: Address | None = field(init=False)
     _measurements: Counter[Address] = field(init=False, default_factory=Counter)
@@ -57,8 +61,11 @@ class Placement:
 
     @property
     def slowdown(self) -> float:
-        """How many times longer a client waits between its looks for a better node. Each move costs two TLS handshakes, so a
-        large cluster must not get more moves a second than one with CROWD sessions."""
+        """The factor by which a client lengthens the interval between its checks for a better node.
+
+        Each move costs two TLS handshakes, so a large cluster must not get more moves per second than a cluster with CROWD
+        sessions.
+        """
         return max(self.sessions / CROWD, 1.0)
 
     @property
@@ -74,9 +81,9 @@ class Placement:
         return self.spreads or (self.is_snapshot and self.wish != LEADER)
 
     def unmeasured(self) -> list[Address]:
-        """The nodes whose round trips `ranked` lacks, or may overestimate."""
-        known = self.round_trips_s.keys() - {node for node in self._far() if self._measurements[node] < _MEASUREMENTS}
-        return [node for node in self.nodes if node not in known] if self.spreads else []
+        """Return the nodes whose round trip should be measured, because it is unknown or may be overestimated."""
+        measured = self.round_trips_s.keys() - {node for node in self._far() if self._measurements[node] < _MEASUREMENTS}
+        return [node for node in self.nodes if node not in measured] if self.spreads else []
 
     def measured(self, node: Address, time_s: float) -> None:
         self.round_trips_s[node] = min(time_s, self.round_trips_s.get(node, math.inf))
@@ -88,15 +95,20 @@ class Placement:
         return {node for node, time_s in times_s.items() if time_s > far_s}
 
     def guessed(self, addresses: Sequence[Address]) -> Sequence[Address]:
-        """The order in which to try these. A new client begins where it will probably stay, which saves a TLS handshake."""
+        """Return the addresses in the order in which to try them.
+
+        A new client starts with the node at which it will probably stay, which saves a TLS handshake.
+        """
         return sorted(addresses, key=self._hash) if self.wish == AUTO and not self.session else addresses
 
     def _hash(self, node: Address) -> bytes:
         return hashlib.blake2b(self.seed + str(node).encode()).digest()
 
     def ranked(self) -> list[Address]:
-        """The nodes that have been reached, the best one first. A crowd avoids the leader, unless all other nodes are far.
-        Empty unless the client spreads."""
+        """Return the nodes that have been reached, best first, or an empty list unless the client spreads.
+
+        In a crowd, clients avoid the leader, unless all other nodes are far.
+        """
         if not self.spreads:
             return []
         reached, far = [node for node in self.nodes if node in self.round_trips_s], self._far()
@@ -107,19 +119,24 @@ class Placement:
         return list(dict.fromkeys(filter(None, (self._preferred(), *sorted(reached, key=rank)))))
 
     def _preferred(self) -> Address | None:
-        """The named node, with its port in the volume's Raft group. Of several nodes on one host, that with the nearest."""
+        """Return the node that the user has named, with its port in the volume's Raft group.
+
+        If several nodes share the host, the node with the nearest port is chosen.
+        """
         if (named := self._named) is None:
             return None
-        same = [node for node in self.nodes if node.host == named.host and node.port - named.port in PORT_SHIFTS]
-        return min(same, key=lambda node: abs(node.port - named.port), default=named)
+        candidates = [node for node in self.nodes if node.host == named.host and node.port - named.port in PORT_SHIFTS]
+        return min(candidates, key=lambda node: abs(node.port - named.port), default=named)
 
     def names_no_node(self, serving: Address) -> bool:
-        """Whether the wish is an address that the cluster does not list, and not another name of the node that serves."""
+        """Return whether the preferred address is neither listed by the cluster nor the address of the node that serves."""
         return bool(self.nodes) and self._preferred() not in (None, serving, *self.nodes)
 
     def better(self, address: Address, *, is_proxied: bool) -> list[Address]:
-        """The nodes to which a client at this address should move, the best one first."""
+        """Return the nodes that rank above the node at `address`, best first."""
         if not self.spreads:
             return [self.leader] if is_proxied and self.leader is not None else []
-        ranked, names = self.ranked(), (address, None if is_proxied else self.leader)  # a URL may use other names
-        return ranked[: next((at for at, node in enumerate(ranked) if node in names), len(ranked))]
+        ranked = self.ranked()
+        aliases = (address, None if is_proxied else self.leader)  # the URL may have another address for the leader
+        current_rank = next((rank for rank, node in enumerate(ranked) if node in aliases), len(ranked))
+        return ranked[:current_rank]

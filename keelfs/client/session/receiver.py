@@ -4,8 +4,8 @@
 - The notifications of a frame are emitted before its responses are delivered. So code that acts on a response never sees cache
   entries that the same frame has invalidated. cache/staleness.py covers the other cases.
 - Caches are valid under a lease, which is renewed here (cache_lease.py). When it lapses, the stream ends, and LOST is emitted.
-- If a request waits for long, `Pulse` has the other nodes asked in parallel, and a node that leads replaces the current one.
-  A leader that was frozen is deposed when it wakes; changes that it made all the same are recognized by their seq.
+- If a request waits too long, `Pulse` triggers a parallel probe of the other nodes, and a node that leads replaces the current
+  one. A frozen leader is deposed when it wakes. Any changes that it did commit are recognized by their seq.
 - A proxy follows the leader by itself. The client leaves it when it grants no renewals. In a large cluster the client waits
   longer, because thousands of new TLS handshakes would overload the other nodes too.
 - Thousands of idle mounts would keep their nodes busy with renewals. So their leases rest (docs/internals/proxies.md).
@@ -35,7 +35,8 @@ from keelfs.protos import meta_pb2 as pb
 
 _LATE_S: Final = 0.01  # callers get this long to use answers that arrive without a lease
 _RENEW: Final = {rests: pb.ClientFrame(renew=True, rests=rests).SerializeToString() for rests in (False, True)}
-#: A lease that rests is still renewed after so long, to report and to check the node. Sooner if a request waits.
+#: A resting lease is still renewed after this time, to send the mount report and check the node. The shorter time applies while
+#: a request is waiting.
 _REST_S: Final = 14.0
 _REST_WAITING_S: Final = 4.0
 _RESTS_PER_TTL: Final = 4  # shortens the rest if sessions expire sooner than by default
@@ -51,7 +52,7 @@ class FrameReceiver:
         self.lease = CacheLease()
         self.connected = False
         self.answered = 0
-        self._former_ends_s = 0.0  # of the last stream's lease, until the next stream
+        self._former_ends_s = 0.0  # when the previous stream's lease expires; reset by the next stream
         self._session = session
         self._sender = sender
         self._dialer = dialer
@@ -60,20 +61,21 @@ class FrameReceiver:
         self._stream: ClientStream | None = None
         self._outcome: asyncio.Future[StreamEnded | AttachedStream] | None = None
         self._pulse = Pulse()
-        self._renewals = 0  # that were granted
+        self._renewals = 0  # the number of granted renewals
         self._acknowledger = Acknowledger(sender, events)
         self._probing = BackgroundTasks()
         self._ticks = Alarm(self._tick, clock)
         self._rest_s = _REST_S
         self._piggyback = b""  # a serialized ClientFrame, which becomes part of the next renewal
-        self._held: list[pb.ServerFrame] = []  # the first one has answers that arrived after a resting lease was over
-        self._renewal = asyncio.Event()  # one was granted, or the stream has ended; never stays set
+        # Frames that wait for a renewal. The first has answers that arrived after a resting lease had expired.
+        self._deferred_frames: list[pb.ServerFrame] = []
+        self._renewal = asyncio.Event()  # pulsed when a renewal is granted or the stream ends; never stays set
 
-    def begin_lease(self, found: AttachedStream) -> None:
+    def begin_lease(self, connection: AttachedStream) -> None:
         """Begin the lease of a stream that has just attached."""
-        self.lease = CacheLease(found.asked_s) if found.attached.renews else CacheLease()
+        self.lease = CacheLease(connection.asked_s) if connection.attached.renews else CacheLease()
         self._former_ends_s = 0.0
-        self._rest_s = min(_REST_S, found.attached.ttl_ms / 1000 / _RESTS_PER_TTL)
+        self._rest_s = min(_REST_S, connection.attached.ttl_ms / 1000 / _RESTS_PER_TTL)
         self._ticks.reset(TICK_S)
 
     def drop_lease(self, left_max_s: float = math.inf) -> None:
@@ -87,8 +89,10 @@ class FrameReceiver:
         return (self.lease.ends_s or self._former_ends_s) - lease_time()
 
     async def serve(self, stream: ClientStream) -> StreamEnded | AttachedStream:
-        """Send and receive until the stream ends, or another node is found to lead. Returns which. The caller closes the
-        stream."""
+        """Send and receive until the stream ends, or another node turns out to be the leader.
+
+        Return why the stream has ended, or the stream to the new leader. The caller must close `stream`.
+        """
         self._stream = stream
         self._outcome = self._loop.create_future()
         self._pulse = Pulse()
@@ -103,16 +107,18 @@ class FrameReceiver:
         finally:
             self.connected = False
             self._stream = None
-            self._held = []
-            self._end_waits()
+            # The requests that deferred frames would answer are still pending, and are sent again on the next stream.
+            self._deferred_frames = []
+            self._wake_waiters()
             stream.mute()
             self._sender.stop()
+            # Notices are numbered per stream. A late acknowledgement on the next stream would confirm the wrong invalidations.
             self._acknowledger.close()
             self._probing.cancel()
             await self._probing.wait()  # a second cancellation must not reach the search: it still has streams to abort
 
     def stop(self, outcome: StreamEnded | AttachedStream) -> bool:
-        """Make `serve` return this. False: it has an outcome already."""
+        """Make `serve` return `outcome`. Return False if it is not running, or already has an outcome."""
         if self._outcome is None or self._outcome.done():
             return False
         self._sender.stop()
@@ -126,31 +132,38 @@ class FrameReceiver:
 
     def frame(self, frame: pb.ServerFrame) -> None:
         lease, now_s = self.lease, lease_time()
-        if now_s >= lease.lapses_s and self._end_if_lapsed():  # the frame may be old, too; its requests are sent again
+        # Check the lease before using the frame. If the process was suspended, the frame may be stale, and the timer may not
+        # have fired yet. Dropping the frame is safe, because its requests are sent again.
+        if now_s >= lease.lapses_s and self._end_if_lapsed():
             return
         if frame.renewed:
             self._renewals += 1
             lease.renewed()
-            self._end_waits()
-        if not self._held and not (lease.rests and frame.responses):
+            self._wake_waiters()
+        if not self._deferred_frames and not (lease.rests and frame.responses):
             self._deliver(frame, now_s)
             return
-        self._held.append(frame)
+        # Answers must not be used under an expired lease, so they may have to wait for a renewal. Later frames queue behind
+        # them, to preserve the order of answers and invalidations.
+        self._deferred_frames.append(frame)
         if not self._must_wait(now_s):
-            held, self._held = self._held, []
-            for one in held:
-                self._deliver(one, now_s)
+            frames, self._deferred_frames = self._deferred_frames, []
+            for deferred in frames:
+                self._deliver(deferred, now_s)
 
     def _deliver(self, frame: pb.ServerFrame, now_s: float) -> None:
         lease = self.lease
         self.time.observe(frame.now_ns)
         notifications = frame.notifications
+        # Notifications come first, so that code which acts on an answer sees no cache entry that this frame invalidates.
         expired = self._notify(notifications) if notifications else None
         responses = frame.responses
         if responses:
             self.answered += 1
             lease.used()
             if now_s >= lease.lapses_s:
+                # The stream's first answers took longer than its lease. Deliver them before ending the stream, or a slow
+                # cluster would never make progress.
                 self._loop.call_later(_LATE_S, self._end_if_lapsed)
             self._session.take(responses, now_s)
             self._sender.answered()
@@ -168,25 +181,26 @@ class FrameReceiver:
         self.stop(explained(ended))
 
     def _notify(self, notifications: Iterable[pb.Notification]) -> StreamEnded | None:
-        """Emit notifications. Returns the stream's end if one of them says that the session is over."""
-        over: StreamEnded | None = None
+        """Emit notifications. Return a StreamEnded if one of them reports that the session has expired."""
+        expired: StreamEnded | None = None
         for notification in notifications:
             match notification.WhichOneof("what"):
                 case "members":
                     self._dialer.learn(notification.members.addresses, notification.members.sessions)
                 case "session_expired":
-                    over = StreamEnded(StreamEnd.SESSION_OVER, notification.session_expired.reason or "expired")
+                    expired = StreamEnded(StreamEnd.SESSION_OVER, notification.session_expired.reason or "expired")
                 case "group_changed":
                     self._events.group_changed.emit(notification.group_changed)
                 case "deletes_waiting":
                     self._events.deletes_waiting.emit()
                 case _:
                     self._events.notification.emit(notification)
-        return over
+        return expired
 
     # the lease on the caches
 
     def check_lease(self) -> Awaitable[None] | None:
+        """See MetaApi. Each request checks the clock, because after SIGCONT or a suspend a timer would fire too late."""
         lease, now_s = self.lease, lease_time()
         if lease.rests and self._must_wait(now_s):
             return self._until_renewed()
@@ -197,9 +211,11 @@ class FrameReceiver:
     async def _until_renewed(self) -> None:
         while self._must_wait(lease_time()):
             await self._renewal.wait()
+        # The wait also ends without a renewal, if the stream ends or the lease may no longer rest. The caller must not use the
+        # old caches then.
         self._end_if_lapsed()
 
-    def _end_waits(self) -> None:
+    def _wake_waiters(self) -> None:
         self._renewal.set()
         self._renewal.clear()
 
@@ -224,20 +240,20 @@ class FrameReceiver:
         if self._stream is not None:
             self._stream.abort()
         self.connected = False
-        # The lease stays lapsed until the connector has seen the end: callers may still cache answers that came before.
+        # Reset the caches now, because the caller is about to use them. The lease stays lapsed until the connector has handled
+        # the end of the stream, because callers may still cache answers that arrived earlier.
         self._events.reset.emit(LOST)
         return True
 
     def piggyback(self, frame: pb.ClientFrame) -> None:
-        """Send a frame that can wait. Among thousands of sessions, it travels with the next renewal, unless a newer one
-        replaces it."""
+        """Send a frame that is not urgent. In a crowd, it is sent with the next renewal, unless a newer frame replaces it."""
         if self._dialer.placement.is_crowd:
             self._piggyback = frame.SerializeToString()
         else:
             self._sender.send_frame(frame)
 
     def _renew(self) -> bool:
-        """Ask for a renewal if one is due, and return whether it was."""
+        """Send a renewal if one is due, and return whether one was sent."""
         if not self.lease.ask(lease_time()):
             return False
         self.lease.rests = self._may_rest()
@@ -245,7 +261,7 @@ class FrameReceiver:
         self._piggyback = b""
         return True
 
-    # a stream that may be dead
+    # detecting a dead stream
 
     def _tick(self) -> None:
         """Renew the lease, and check whether the server still answers."""
@@ -261,27 +277,28 @@ class FrameReceiver:
         self._end_if_lapsed()
         if self._dialer.is_proxied and self.lease.is_refused(lease_time() - self._dialer.crowd_s):
             self.stop(StreamEnded(StreamEnd.LOST, "the node grants no renewals; it may be cut off from the leader"))
+        # A proxy finds a new leader by itself, so only a client of the leader probes the other nodes.
         waiting = not self._dialer.is_proxied and (self._session.in_flight > 0 or self.lease.is_renewing)
         # A renewal proves that the node still leads. Asking the others would only add handshakes to a busy cluster's work.
-        doubt = self._pulse.tick(
+        action = self._pulse.tick(
             stream.received, self.answered + self._renewals, waiting=waiting, patience_s=self._dialer.crowd_s
         )
         self._renew()
-        if doubt is Doubt.NONE:
+        if action is Doubt.NONE:
             return
-        if Doubt.LOST in doubt:
+        if Doubt.LOST in action:
             self.stop(StreamEnded(StreamEnd.LOST, "the server has fallen silent"))
-        elif Doubt.PROBE in doubt and not self._probing.is_busy and self._dialer.has_others and not self._sender.is_detaching:
-            self._probing.start(self._ask_others(), name="meta client's search for another leader")
-        if Doubt.PING in doubt:
+        elif Doubt.PROBE in action and not self._probing.is_busy and self._dialer.has_others and not self._sender.is_detaching:
+            self._probing.start(self._probe_other_nodes(), name="meta client's search for another leader")
+        if Doubt.PING in action:
             stream.ping()
 
-    async def _ask_others(self) -> None:
-        """Ask whether another node leads by now. If so, it replaces the one in use."""
+    async def _probe_other_nodes(self) -> None:
+        """Check whether another node has become the leader, and if so, switch to it."""
         try:
-            found = await self._dialer.search(others_only=True)
-        except NotFound as failed:
-            _log.debug("no other node leads", why=str(failed))
+            connection = await self._dialer.search(others_only=True)
+        except NotFound as failure:
+            _log.debug("no other node leads", why=str(failure))
         else:
-            if not self.stop(found):
-                found.stream.abort()
+            if not self.stop(connection):
+                connection.stream.abort()

@@ -20,12 +20,12 @@ GROWTH: Final = 1.25  # so a client notices the end of an outage within a quarte
 AFTER_LOSS: Final = RetryPolicy(0.05, 1.0, growth=GROWTH, jitter=0.5, immediate=1)
 AFTER_DENIAL: Final = RetryPolicy(1.0, 10.0, growth=GROWTH, jitter=0.5)
 LEARNED_MAX: Final = 64
-TRIES_PER_ROUND: Final = 2  # of one address: a second one if another node names it as the leader meanwhile
+TRIES_PER_ROUND: Final = 2  # per address; the second try happens if another node names it as the leader
 HINTS_PER_ROUND: Final = 8
 
 TICK_S: Final = 0.5
 STALL_TICKS: Final = 2  # if a request waits this long, ask the other nodes
-PROBES_DENSE_TICKS: Final = 20  # every tick at first, while an election may be going on
+PROBES_DENSE_TICKS: Final = 20  # probe at every tick for this long, while an election may be in progress
 PROBES_SPARSE_TICKS: Final = 10
 PING_TICKS: Final = 10
 LOST_TICKS: Final = 20
@@ -46,9 +46,9 @@ class Endpoints:
     def learn(self, addresses: Iterable[Address]) -> None:
         """Replace the addresses with the cluster's own list, but keep those in the URL."""
         learned = list(dict.fromkeys(addresses))[:LEARNED_MAX]
-        wanted = dict.fromkeys([*learned, *self._named])
-        kept = [address for address in self._order if address in wanted]
-        self._order = [*kept, *(address for address in wanted if address not in kept)]
+        current = dict.fromkeys([*learned, *self._named])
+        retained = [address for address in self._order if address in current]
+        self._order = [*retained, *(address for address in current if address not in retained)]
 
     def prefer(self, address: Address) -> None:
         """Move an address that worked to the front."""
@@ -64,45 +64,49 @@ class Endpoints:
 
 
 class DialRound:
-    """One search through the cluster: every address once. One named as the leader comes next, and may get a second try."""
+    """One search through the cluster, which tries every address once.
+
+    An address that a node names as the leader is tried next, and may get a second try.
+    """
 
     def __init__(self, addresses: Iterable[Address]) -> None:
-        self._line = deque(dict.fromkeys(addresses))
+        self._queue = deque(dict.fromkeys(addresses))
         self._tries: dict[Address, int] = {}
-        self._under_way: set[Address] = set()
+        self._in_progress: set[Address] = set()
         self._hints = 0
 
     def __bool__(self) -> bool:
-        return bool(self._line)
+        return bool(self._queue)
 
     def next(self) -> Address:
-        """The address to try now."""
-        address = self._line.popleft()
+        """Return the next address to try, and record the attempt."""
+        address = self._queue.popleft()
         self._tries[address] = self._tries.get(address, 0) + 1
-        self._under_way.add(address)
+        self._in_progress.add(address)
         return address
 
     def failed(self, address: Address, hint: Address | None) -> None:
         """Record that a node does not serve, and try next the leader that it named (`hint`), if any."""
-        self._under_way.discard(address)
-        if hint is None or hint in self._under_way or self._hints >= HINTS_PER_ROUND:
+        self._in_progress.discard(address)
+        # Without these limits, nodes that name each other as the leader would keep the round going forever.
+        if hint is None or hint in self._in_progress or self._hints >= HINTS_PER_ROUND:
             return
         if self._tries.get(hint, 0) >= TRIES_PER_ROUND:
             return
         self._hints += 1
-        if hint in self._line:
-            self._line.remove(hint)
-        self._line.appendleft(hint)
+        if hint in self._queue:
+            self._queue.remove(hint)
+        self._queue.appendleft(hint)
 
     def again(self, addresses: Iterable[Address]) -> None:
         """Give these addresses one more try."""
-        self._line.extend(address for address in dict.fromkeys(addresses) if address not in self._under_way)
+        self._queue.extend(address for address in dict.fromkeys(addresses) if address not in self._in_progress)
 
     def referred(self, address: Address, nodes: Sequence[Address]) -> None:
         """Try next the untried nodes that a referral names, because this node's Raft group lacks the volume."""
-        self._under_way.discard(address)
+        self._in_progress.discard(address)
         if len(self._tries) < 2 * LEARNED_MAX:
-            self._line = deque(dict.fromkeys([*[node for node in nodes if node not in self._tries], *self._line]))
+            self._queue = deque(dict.fromkeys([*[node for node in nodes if node not in self._tries], *self._queue]))
 
 
 class Doubt(enum.Flag):
@@ -125,15 +129,18 @@ class Pulse:
         self._stalled = 0
 
     def tick(self, received: int, answered: int, *, waiting: bool, patience_s: float = 0.0) -> Doubt:
-        """Decide whether to ping, probe or give up. `received`, `answered`: numbers of frames and answers so far. `waiting`:
-        there are unanswered requests. `patience_s`: added to the wait before other nodes are asked."""
+        """Decide whether to ping the node, probe the other nodes, or give up the stream.
+
+        `received` and `answered` are the numbers of frames and answers so far. `waiting` means that requests are unanswered.
+        `patience_s` is an extra delay before other nodes are probed.
+        """
         self._silent = self._silent + 1 if received == self._received else 0
         self._stalled = self._stalled + 1 if waiting and answered == self._answered else 0
         self._received, self._answered = received, answered
         if self._silent >= LOST_TICKS:
             return Doubt.LOST
-        doubt = Doubt.PING if self._silent == PING_TICKS else Doubt.NONE
+        action = Doubt.PING if self._silent == PING_TICKS else Doubt.NONE
         stalled = self._stalled - STALL_TICKS - int(patience_s / TICK_S)
         if stalled >= 0 and (stalled < PROBES_DENSE_TICKS or stalled % PROBES_SPARSE_TICKS == 0):
-            doubt |= Doubt.PROBE
-        return doubt
+            action |= Doubt.PROBE
+        return action

@@ -1,4 +1,4 @@
-"""What a user is told when a client cannot attach."""
+"""The error messages and exit codes for a client that cannot attach."""
 
 from __future__ import annotations
 
@@ -20,24 +20,25 @@ _EXIT: Final = {
     StreamEnd.NO_GRANT: 12,
 }
 _ERRNO: Final = {StreamEnd.NO_GRANT: errno.EACCES, StreamEnd.FULL: errno.EUSERS}
-_WHAT_NEXT: Final = {
+_ADVICE: Final = {
     StreamEnd.NO_VOLUME: "`keelfs volume list {url}` lists the volumes, and `keelfs format` creates one.",
     StreamEnd.NO_DIRECTORY: "Check the path, or create the directory on a mount of its parent.",
     StreamEnd.NO_GRANT: "",
     StreamEnd.FULL: "",
     StreamEnd.STALLED: "",
     StreamEnd.LOST: "Is the server running (`keelfs status {url}`), and are the addresses right? "
-    "If nodes were replaced or have moved, name the present ones in a URL, also in place of a path on another user's mount.",
+    "If nodes were replaced or have moved, give a URL with their current addresses, also instead of a path on another "
+    "user's mount.",
     StreamEnd.DENIED: "Check the credentials: --tls-cert and --tls-ca must belong to this cluster, and to its current CA.",
     StreamEnd.INCOMPATIBLE: "Use the same release of keelfs on both sides, and the server's client port in the URL.",
 }
 
 
-def refusal(url: VolumeUrl, end: StreamEnd, why: str, *, has_credentials: bool) -> ClientError:
-    message = f"Cannot attach to {url}: {why}."
+def refusal(url: VolumeUrl, end: StreamEnd, reason: str, *, has_credentials: bool) -> ClientError:
+    message = f"Cannot attach to {url}: {reason}."
     if end is StreamEnd.NO_DIRECTORY and (b"@" in url.subdir or b".snapshots/" in url.subdir):
         message += " Check the path and the snapshot's name; `keelfs snapshot list` shows the snapshots of a directory."
-        message += " Those of backups cannot be mounted; restore the backup instead."
+        message += " The snapshots of backups cannot be mounted; restore the backup instead."
     elif end is not StreamEnd.DENIED or has_credentials:  # without credentials, there are none to check
-        message += " " + _WHAT_NEXT.get(end, _WHAT_NEXT[StreamEnd.LOST]).format(url=url)
+        message += " " + _ADVICE.get(end, _ADVICE[StreamEnd.LOST]).format(url=url)
     return ClientError(message.rstrip(), exit_code=_EXIT.get(end, 1), errno=_ERRNO.get(end, 0))

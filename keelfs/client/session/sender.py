@@ -4,8 +4,8 @@
   queued requests as one frame.
 - After a frame, further requests are collected until something is answered, but at most for HOLD_BACK_S. So a single request
   is sent at once, and many share the cost of a frame.
-- Changes that nobody waits for, and releases, wait a moment for a frame that can carry them.
-- Without a stream, requests wait in the Session. Only `Timeouts` end the waiting.
+- Write-back changes and releases wait a moment for a frame that can carry them.
+- Without a stream, requests wait in the Session. They wait indefinitely, unless `Timeouts` sets a limit.
 """
 
 from __future__ import annotations
@@ -25,17 +25,20 @@ from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import meta_pb2 as pb
 
 HOLD_BACK_S: Final = 0.002  # the longest that a request is held back while another frame is unanswered
-WRITE_BACK_S: Final = 0.025  # how long a change that nobody waits for stays here; large batches save the servers' CPU
+WRITE_BACK_S: Final = 0.025  # how long a write-back change is delayed; large batches save the servers' CPU
 RELEASE_WAIT_S: Final = 0.1  # a release waits this long for a frame that can carry it
-RELEASE_TRIES: Final = 10  # and this many times longer for a moment without opens under way
+RELEASE_TRIES: Final = 10  # after this many waits, new opens are held back so that the releases can be sent
 POSTPONED_S: Final = 0.5  # until a postponed request is sent again
 HEARTBEATS_PER_TTL: Final = 4
 _HAS_LEASE: Final = pb.ClientFrame(has_lease=True).SerializeToString()
 
 
 class RequestSender:
-    """Sends a session's requests. `error`: while it is set, every request fails with it at once. `final_frame`: a serialized
-    ClientFrame, which becomes part of the one that detaches."""
+    """Sends a session's requests.
+
+    While `error` is set, every request fails with it at once. `final_frame` is a serialized ClientFrame that is merged into the
+    detach frame.
+    """
 
     def __init__(self, session: Session, clock: Clock, timeouts: Timeouts) -> None:
         self.error: FsError | None = None
@@ -47,10 +50,10 @@ class RequestSender:
         self._loop = asyncio.get_running_loop()
         self._stream: ClientStream | None = None
         self._lease = CacheLease()  # of that stream
-        self._terms: Terms | None = None  # of a grant that restricts requests
+        self._terms: Terms | None = None  # set only if the grant restricts requests
         self._pump_due = False
         self._unanswered_frame = False  # nothing was answered since the last frame
-        self._urgent = False  # somebody waits for a request that is not sent yet
+        self._urgent = False  # a caller waits for a request that has not been sent yet
         self._frame_due = False  # the next frame goes out even if it is empty
         self._sent_since_heartbeat = False
         self._detach_sent = False
@@ -69,15 +72,17 @@ class RequestSender:
     def send(
         self, request: pb.Request, *, change: bool, answer: asyncio.Future[pb.Response] | None = None
     ) -> asyncio.Future[pb.Response]:
-        """Send a request to the service, whatever the leases cover. `answer`: the future to complete, instead of a new one."""
+        """Send a request to the service, bypassing exclusive leases. If `answer` is given, it is used as the
+        returned future.
+        """
         return self.submit(request, change, self._timeouts.change_s if change else self._timeouts.read_s, answer=answer)
 
     def write_back(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        """Queue a change that nobody waits for. It leaves with the next frame, at `flush`, or after WRITE_BACK_S."""
+        """Queue a change that no caller waits for. It is sent with the next frame, at `flush`, or after WRITE_BACK_S."""
         return self.submit(request, True, None, deferred=True)
 
     def flush(self) -> None:
-        """Send all changes now: somebody waits for them."""
+        """Send the queued write-back changes now."""
         if self._write_back_timer is not None:
             self._write_back_timer.cancel()
             self._write_back_timer = None
@@ -94,9 +99,10 @@ class RequestSender:
         deferred: bool = False,
         answer: asyncio.Future[pb.Response] | None = None,
     ) -> asyncio.Future[pb.Response]:
-        """Queue a request, unless the grant's terms refuse it. `timeout_s`: None = no limit."""
+        """Queue a request, unless the grant's terms refuse it. A `timeout_s` of None waits indefinitely."""
         error, terms = self.error, self._terms
-        if terms is not None and error is None and not request.at_ns:  # the server must learn of every change under a lease
+        # A change under a lease (`at_ns`) is never refused here, because the server must see every such change.
+        if terms is not None and error is None and not request.at_ns:
             if terms.squash:
                 terms.map_user(request, change=change)
             error = terms_check.refusal(terms, request, change=change)
@@ -115,7 +121,7 @@ class RequestSender:
         return future
 
     def release(self, ino: int) -> None:
-        """Drop a reference. After the last one the server is told, with the next frame or after RELEASE_WAIT_S."""
+        """Drop a reference to an inode. The last release is reported with the next frame, or after RELEASE_WAIT_S."""
         self._session.release(ino)
         if not self._releases.is_set and self._session.has_releases:
             self._releases.set(RELEASE_WAIT_S)
@@ -162,7 +168,7 @@ class RequestSender:
             self._all_answered.set_result(None)
 
     def all_answered(self) -> asyncio.Future[None]:
-        """A future that completes when responses have left no request unanswered."""
+        """Return a future that completes when the last unanswered request gets its response."""
         self._all_answered = self._loop.create_future()
         return self._all_answered
 
@@ -187,20 +193,26 @@ class RequestSender:
         if stream is None:
             return
         while stream.writable:
-            if self._unanswered_frame and session.wants_frame:  # a frame costs as much as several requests, on either side
+            # Collect requests while a frame is unanswered, because on both sides a frame costs as much as several requests. The
+            # timer keeps one slow request from delaying all others.
+            if self._unanswered_frame and session.wants_frame:
                 if self._hold_back_timer is None:
                     self._hold_back_timer = self._loop.call_later(HOLD_BACK_S, self._end_hold_back)
                 return
             due, self._frame_due = self._frame_due, False
             frame = session.next_frame(due=due)
             if frame is None:
-                self._urgent = session.wants_frame  # more than may be in flight
+                # Any remaining requests are blocked by the limits on requests in flight. `answered` must wake the pump for
+                # them.
+                self._urgent = session.wants_frame
                 if self.is_detaching and not self._detach_sent:
                     self._detach_sent = True
                     stream.write(session.detach_frame() + self.final_frame)
                 return
             self._sent_since_heartbeat = True
             self._unanswered_frame = session.unanswered > 0
+            # `has_lease` lets the leader answer reads without confirming its leadership. It is decided when the frame is
+            # written, because the lease may have expired while the requests were queued.
             stream.write(frame + _HAS_LEASE if self._lease.is_valid(lease_time()) else frame)
 
     # timers
@@ -218,7 +230,7 @@ class RequestSender:
     def _pass_deadlines(self) -> None:
         self._session.pass_deadlines(self._clock.time())
         if self._session.unanswered:
-            shortest = min(t for t in (self._timeouts.read_s, self._timeouts.change_s) if t is not None)
+            shortest = min(timeout_s for timeout_s in (self._timeouts.read_s, self._timeouts.change_s) if timeout_s is not None)
             self._deadlines.set(min(1.0, shortest / 2))
 
     def _send_postponed(self) -> None:
@@ -230,6 +242,7 @@ class RequestSender:
             self._release_tries = 0
             return
         self._release_tries += 1
+        # Releases cannot be sent while an open is in flight, so a steady flow of opens would delay them forever.
         if self._release_tries >= RELEASE_TRIES:
             self._session.force_releases()
         self._frame_due = True

@@ -1,4 +1,4 @@
-"""The leader's time of day, as a client knows it. Files get no other time, so this machine's clock may be wrong."""
+"""The client's estimate of the leader's wall clock. All file times come from it, so the local clock need not be correct."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ _SLOWER_BITS: Final = 10
 
 
 class ServerTime:
-    """Continues the time of the last frame. That was on its way for a while, so the estimate is never ahead of the leader, and
-    never behind a change that the leader has answered."""
+    """Extrapolates the leader's time from the timestamp of the last frame.
+
+    The frame spent some time in transit, so the estimate is never ahead of the leader. It is also never behind a change that
+    the leader has answered.
+    """
 
     __slots__ = ("_last_ns", "_monotonic_ns", "_observed_at_ns", "_observed_ns")
 

@@ -6,7 +6,7 @@ It turns requests into frames, and responses into results; sender.py and receive
  - A change keeps its place until it is answered, even if its caller is gone. Only then may the watermark of answered seqs pass
    it, which lets the service forget results. A read whose caller is gone is dropped if it was not sent yet.
  - Requests beyond the limits wait in a queue, first in, first out.
- - EINPROGRESS is no answer: the request is *postponed*, and later sent again as it is.
+ - EINPROGRESS does not count as an answer: the request is *postponed*, and later sent again as it is.
  - `_held` counts open handles per inode. The response to a request with `opens` adds one before the caller gets it.
 """
 
@@ -33,7 +33,8 @@ SECRET_BYTES: Final = 32
 _REQUESTS: Final = pb.ClientFrame.REQUESTS_FIELD_NUMBER << 3 | 2  # length-delimited
 _ACKED_SEQ: Final = pb.ClientFrame(acked_seq=1).SerializeToString()[:-1]  # the tag of a varint
 _RELEASED: Final = pb.ClientFrame(released=[0]).SerializeToString()[:-9]  # the tag of packed fixed64s
-#: Requests that end when the session expires, even if it is woken later: their results would name locks that are lost.
+#: Lock requests. They fail when the session expires, even if it is woken later, because their results would refer to lost
+#: locks.
 OF_LOCKS: Final = requests_that(Does.LOCK)
 #: Requests that open a file in the session.
 _OPENING: Final = requests_that(Does.OPEN)
@@ -64,17 +65,18 @@ class _Pending:
     opens: bool
     deadline_s: float
     future: asyncio.Future[pb.Response]
-    asked_s: float  # 0: its round trip is not timed
-    sent: bool = False  # on any stream, so it may have happened
+    asked_s: float  # when the round trip began, or 0 if it is not timed
+    sent: bool = False  # it was sent on some stream, so it may have taken effect
 
 
 class Session:
     def __init__(self, limits: FrameLimits) -> None:
         self._limits = limits
         self._loop = asyncio.get_running_loop()
-        #: Called with inode and seq for an answer that says `unacknowledged`, before its caller continues.
+        #: Called with the inode and the seq when an answer has `unacknowledged` set, before the request's caller continues.
         self.on_unacknowledged: Callable[[int, int], None] = lambda ino, seq: None
-        #: Gets the future of a change that was refused with ECANCELED. True: it is sent again, so the future stays open.
+        #: Called with the future of a change that was refused with ECANCELED. It returns True if the change will be sent again,
+        #: and the future then stays pending.
         self.on_cancelled: Callable[[asyncio.Future[pb.Response]], bool] = lambda future: False
         self.round_trips: Durations | None = None
         self.unpack: Callable[[pb.Response], None] = packed_entries.unpack
@@ -85,19 +87,20 @@ class Session:
         self._begin()
 
     def _begin(self) -> None:
-        self._new_secret = secrets.token_bytes(SECRET_BYTES)  # of the next session: attaching twice with it creates only one
+        # The client chooses the next session's secret, so that a repeated attach does not create a second session.
+        self._new_secret = secrets.token_bytes(SECRET_BYTES)
         self.is_dormant = False
         self._conditions: dict[int, int] = {}  # `Request.seen` for the commits of some files
         self._last_seq = 0
         self.acked_seq = 0  # every seq up to this one is answered
         self._logged: deque[int] = deque(maxlen=EVIDENCE_MAX)  # for Attach.logged_seqs
-        self._answered: set[int] = set()  # seqs above the watermark
+        self._answered: set[int] = set()  # answered seqs above `acked_seq`
         self._waiting: deque[_Pending] = deque()  # not sent on this stream, a subset of _pending
         self.postponed: list[_Pending] = []
         self.in_flight = 0  # requests that were sent on this stream and have no answer
         self._in_flight_bytes = 0
         self._held: dict[int, int] = {}
-        self._released: dict[int, None] = {}  # no longer held, but the service was not told yet
+        self._released: dict[int, None] = {}  # no longer held, but not yet reported to the service
         self._openings_in_flight = 0
         self._forces_releases = False
 
@@ -132,8 +135,11 @@ class Session:
         answer: asyncio.Future[pb.Response] | None = None,
         asked_s: float = 0.0,
     ) -> asyncio.Future[pb.Response]:
-        """Queue `request`. Sets its id, and its seq if it is a change. `answer`: the future to complete, instead of a new
-        one. `asked_s`: the time, if the round trip is to be timed."""
+        """Queue `request`, and return the future of its response. Sets its id, and its seq if it is a change.
+
+        If `answer` is given, it is used as that future. `asked_s` is the current time if the round trip should be timed, and
+        otherwise 0.
+        """
         future: asyncio.Future[pb.Response] = answer or self._loop.create_future()
         self.last_id = request.id = id = self.last_id + 1
         seq = self._last_seq + 1 if change else 0
@@ -144,6 +150,7 @@ class Session:
         if len(body) > self._limits.request_bytes:
             future.set_exception(FsError(errno.E2BIG, f"a request of {len(body)} bytes"))
             return future
+        # Consume the seq only after the size check. A seq that is never answered would stop `acked_seq` forever.
         if change:
             self._last_seq = seq
         kind = request.WhichOneof("op")
@@ -156,16 +163,20 @@ class Session:
         return future
 
     def make_conditional(self, conditions: dict[int, int]) -> None:
-        """Make commits of these files, even unanswered ones, fail if somebody else has written the file after a log index."""
+        """Make commits fail if another session has written their file after a given log index.
+
+        `conditions` maps inodes to log indexes. They also apply to commits that are already pending.
+        """
         self._conditions |= conditions
-        for one in self._pending.values() if conditions else ():
-            if one.seq and self._add_condition(request := _request_of(one)):
-                one.raw = _delimited(request.SerializeToString())
+        for pending in self._pending.values() if conditions else ():
+            if pending.seq and self._add_condition(request := _request_of(pending)):
+                pending.raw = _delimited(request.SerializeToString())
 
     def make_unconditional(self, ino: int) -> None:
         self._conditions.pop(ino, None)
 
     def _add_condition(self, request: pb.Request) -> bool:
+        # A change under a lease (`at_ns`) already has its own `seen`, which must not be overwritten.
         seen = 0 if request.at_ns else self._conditions.get(request.commit_slices.ino, 0)
         if seen:
             request.seen = seen
@@ -177,8 +188,10 @@ class Session:
             self._waiting[-1].asked_s = now_s
 
     def next_frame(self, *, due: bool = False) -> bytes | None:
-        """The next frame, or None if there is nothing to send. `due`: always return a frame, even an empty one."""
+        """Return the next frame, or None if there is nothing to send. With `due`, always return a frame, even an empty one."""
         releases = b""
+        # The service does not count holds. An open in flight may turn out to be for a released inode, and the release would
+        # then cancel its new hold. So releases wait until no open is in flight.
         if self._released and not self._openings_in_flight and (due or self._forces_releases or self._waiting):
             releases = self._next_releases()
         parts = self._next_requests()
@@ -204,9 +217,11 @@ class Session:
                 break
             if self.in_flight and self._in_flight_bytes + cost > limits.in_flight_bytes:
                 break
+            # Let the opens in flight drain, so that overdue releases can be sent. Later requests wait too, to keep their order.
             if pending.opens and self._forces_releases and self._released:
                 break
             waiting.popleft()
+            # Only a read may be dropped when its caller is gone. Dropping a change would leave a gap in the answered seqs.
             if pending.seq == 0 and pending.future.done():
                 del self._pending[pending.id]
                 continue
@@ -243,10 +258,13 @@ class Session:
                 self.round_trips.observe(now_s - pending.asked_s)
             if pending.seq:
                 self._settle(pending.seq)
+                # The next attach lists these seqs, so that the leader can detect a state that has gone back. A change without a
+                # log entry would be mistaken for a lost one.
                 if not (response.errno or response.unlogged):
                     self._logged.append(pending.seq)
                 if response.unacknowledged:
                     self.on_unacknowledged(int.from_bytes(response.attr[:8], "little"), pending.seq)
+            # The service holds the inode even if the caller is gone, so this must run before the check of the future.
             if pending.opens:
                 self._opened(pending, response)
             future = pending.future
@@ -255,13 +273,18 @@ class Session:
             if response.packed_entries:
                 self.unpack(response)
             if response.errno:
-                # ESTALE: the session had already ended. If the change was sent before, it may have taken effect then.
-                kind = FsError if response.errno == errno.ESTALE else Refusal
-                future.set_exception(kind(response.errno, response.detail))
+                # A Refusal promises that the change was not applied. ESTALE cannot promise that: it means that the session has
+                # ended, and an earlier transmission of the change may have taken effect.
+                error_class = FsError if response.errno == errno.ESTALE else Refusal
+                future.set_exception(error_class(response.errno, response.detail))
             else:
                 future.set_result(response)
 
     def _postpone(self, id: int) -> None:
+        """Put a request aside after EINPROGRESS. It stays pending and keeps its seq.
+
+        It no longer counts as in flight, or a blocked create would hold back the session's releases.
+        """
         if (pending := self._pending.get(id)) is not None:
             self.in_flight -= 1
             self._in_flight_bytes -= len(pending.raw)
@@ -273,6 +296,11 @@ class Session:
         self.postponed.clear()
 
     def _settle(self, seq: int) -> None:
+        """Mark a seq as answered, and advance `acked_seq` as far as there is no gap.
+
+        The service forgets the results up to `acked_seq`. If that passed an unanswered change, the change could not get its
+        result when it is sent again.
+        """
         if seq != self.acked_seq + 1:
             self._answered.add(seq)
             return
@@ -302,6 +330,7 @@ class Session:
     def hold(self, ino: int) -> None:
         """Count one more open handle."""
         self._held[ino] = self._held.get(ino, 0) + 1
+        # Cancel a release that has not been sent, or the service would drop its hold on a file that is open again.
         self._released.pop(ino, None)
 
     def release(self, ino: int) -> None:
@@ -320,7 +349,7 @@ class Session:
     # streams
 
     def attach(self, volume: str, subdir: bytes, client: str) -> pb.Attach:
-        """The first message of a stream: begins a new session, or resumes this one with the inodes that it holds open."""
+        """Build the first message of a stream, which begins a new session, or resumes this one and lists its open inodes."""
         return pb.Attach(
             volume=volume,
             subdir=subdir,
@@ -344,22 +373,28 @@ class Session:
         return self._held.keys() <= set(listed)
 
     def resume(self, listed: Iterable[int]) -> None:
-        """Send all unanswered requests again on a new stream. `listed`: the inodes that the attach listed as held open. Only
-        those of them that were released since then have to be reported as released."""
+        """Queue all unanswered requests again for a new stream.
+
+        `listed` has the inodes that the attach reported as open.
+        """
         self.is_dormant = False
+        # The service now holds exactly the listed inodes, so only those that were closed since the attach need a release.
         self._released = {ino: None for ino in listed if ino not in self._held}
         self._forces_releases = False
         self.in_flight = self._in_flight_bytes = self._openings_in_flight = 0
-        for pending in [p for p in self._pending.values() if p.seq == 0 and p.future.done()]:
+        for pending in [candidate for candidate in self._pending.values() if candidate.seq == 0 and candidate.future.done()]:
             del self._pending[pending.id]
+        # `_pending` is in the order of submission, and includes postponed requests. Changes keep their seqs, so a change that
+        # was already applied gets its stored result instead of being applied twice.
         self._waiting = deque(self._pending.values())
         self.postponed.clear()
 
     def give_up(self, id: int, error: FsError) -> None:
-        """Fail a request between two streams, if it is unanswered. It is not sent again."""
+        """Fail a request if it is unanswered, and never send it again. Call this only between two streams."""
         if (pending := self._pending.pop(id, None)) is None:
             return
         if pending.seq:
+            # No answer will come for this seq, so `acked_seq` would otherwise never pass it.
             self._settle(pending.seq)
         if not pending.future.done():
             pending.future.set_exception(FsError(error.errno, error.detail))
@@ -368,35 +403,42 @@ class Session:
         """Mark the session as dormant: drop its holds, and fail requests about locks. The next attach wakes it."""
         self.is_dormant = True
         self._held.clear()
-        for one in [one for one in self._pending.values() if _request_of(one).WhichOneof("op") in OF_LOCKS]:
-            self.give_up(one.id, error)
+        lock_requests = [pending for pending in self._pending.values() if _request_of(pending).WhichOneof("op") in OF_LOCKS]
+        for pending in lock_requests:
+            self.give_up(pending.id, error)
 
     def end(self, error: FsError, *, go_on: bool = False) -> None:
-        """End the session: fail unanswered requests and drop the holds. The next attach begins a new session. `go_on`: move
-        requests to the new one if they do not depend on the old one, and were never applied or may be repeated."""
-        pending, self._pending = self._pending, {}
+        """End the session: fail its unanswered requests and drop its holds. The next attach begins a new session.
+
+        With `go_on`, a request moves to the new session instead of failing, if it does not depend on the old session, and
+        either was never applied or is safe to repeat.
+        """
+        unanswered, self._pending = self._pending, {}
         self.id = 0
         self.secret = b""
         self._begin()
         has_gap = False  # a change under a lease is lost, and later changes may build on it
-        for one in pending.values():
-            if one.future.done():
+        for pending in unanswered.values():
+            if pending.future.done():
                 continue
-            request = _request_of(one)
+            request = _request_of(pending)
             has_gap = has_gap or bool(request.at_ns or request.after)
-            if go_on and self._ask_again(one, request, has_gap):
+            if go_on and self._ask_again(pending, request, has_gap):
                 continue
-            one.future.set_exception(FsError(error.errno, error.detail))
+            pending.future.set_exception(FsError(error.errno, error.detail))
 
     def _ask_again(self, pending: _Pending, request: pb.Request, has_gap: bool) -> bool:
-        """Queue a request of the old session for the next one, if allowed. Returns whether it was."""
+        """Queue a request of the old session for the next session if that is safe, and return whether it was queued."""
         kind = request.WhichOneof("op")
         retry = REQUESTS[kind].retry if kind else Retry.ALWAYS
+        # The new session lacks the old session's results, so a change that was already sent could be applied twice.
         if retry is Retry.NEVER or (retry is Retry.IF_UNSENT and (has_gap or pending.sent)):
             return False
-        if request.setattr.size:  # if the state has gone back, it would put zeros in place of the lost data
+        # If the state has gone back, a truncate to a nonzero size could put zeros in place of the lost data.
+        if request.setattr.size:
             return False
         if pending.seq:
+            # Seqs are numbered per session, so the old `after` and `seq` would refer to other changes.
             request.after = 0
             self._last_seq = pending.seq = request.seq = self._last_seq + 1
             pending.raw = _delimited(request.SerializeToString())
@@ -422,8 +464,11 @@ def _varint(value: int) -> bytes:
 
 
 def _delimited(body: bytes) -> bytes:
-    """Encode `body` as an element of ClientFrame.requests. Serialized messages can be concatenated, so a frame is a join of
-    these. Measured, that costs a third of building a ClientFrame around a single request."""
+    """Encode `body` as an element of ClientFrame.requests.
+
+    Serialized messages can be concatenated, so a frame is built by joining such elements. That takes a third of the time of
+    building a ClientFrame around a single request.
+    """
     size = len(body)
     if size < 0x80:
         return bytes((_REQUESTS, size)) + body

@@ -27,17 +27,20 @@ COMMIT_BYTES_MAX: Final = 64 << 10
 
 
 class Reservation(Protocol):
-    """The quota that a mount has reserved (files/quota_reservation.py), as commits use it."""
+    """The part of a mount's quota reservation (files/quota_reservation.py) that commits need."""
 
     limited: bool
 
-    def leaves(self, ino: int, length: int) -> tuple[int, int]: ...
+    def charge_commit(self, ino: int, length: int) -> tuple[int, int]: ...
     def sent(self, commit: pb.Request, answer: asyncio.Future[pb.Response]) -> None: ...
-    def came_back(self, ino: int, length: int, number: int, quota_bytes: int) -> None: ...
+    def refund_commit(self, ino: int, length: int, number: int, quota_bytes: int) -> None: ...
 
 
 class MetaSliceService:
-    """Errors are FsError. `reservation`: the quota that commits draw on if there are limits. `now_ns` dates writes."""
+    """Sends the data path's requests about slices. The methods raise FsError.
+
+    `reservation` is the quota that commits draw on if the volume has limits. `now_ns` returns the timestamp for writes.
+    """
 
     def __init__(self, client: MetaClient, reservation: Reservation | None = None) -> None:
         self.now_ns = client.time.now_ns
@@ -54,11 +57,11 @@ class MetaSliceService:
         self._client.slice_ids.settled(slice_id)
 
     def write_back_bytes(self, ino: int) -> int:
-        """The length of the file's beginning whose data may be committed with `spills`, without an upload first."""
+        """Return how many bytes at the start of the file may be committed with `spills`, without being uploaded first."""
         return self._client.write_back_bytes(ino)
 
     async def drained(self) -> None:
-        """Return when the data of all such commits is stored."""
+        """Wait until the data of all commits with `spills` is stored."""
         drained = self._client.drained()
         if drained is not None:
             await drained
@@ -74,25 +77,31 @@ class MetaSliceService:
         spills: bool = False,
         dated: bool = False,
     ) -> Attr:
-        """Add the slices to the file, durably and in this order. Their objects must be durable already. `append`: the first one
-        is placed at the end of the file, and the others keep their distance to it. `dated`: the mtime may be in the future.
-        After a Refusal none of them is committed; after any other error the outcome is unknown. Refusal with EOPNOTSUPP: the
-        data cannot be inline."""
+        """Add the slices to the file, durably and in this order. Their objects must be durable already.
+
+        With `append`, the first slice is placed at the end of the file, and the others keep their distance from it. With
+        `dated`, the mtime may be in the future.
+
+        After a Refusal no slice is committed; after any other error the outcome is unknown. A Refusal with EOPNOTSUPP means
+        that the data cannot be inline.
+        """
         if spills or len(slices) == 1:
             return Attr((await self._send(ino, slices, mtime_ns, kill_priv, append, spills, dated)).attr)
-        sent = [self._send(ino, part, mtime_ns, kill_priv, append, spills, dated) for part in _parts(slices)]
+        in_flight = [self._send(ino, part, mtime_ns, kill_priv, append, spills, dated) for part in _parts(slices)]
         answers: list[pb.Response | FsError] = []
-        for one in sent:  # in turn: gather() would report the last answer only after the caller of a later change got its own
+        # Await the parts one by one. With gather(), the caller of a later change would get its answer before this caller does.
+        for pending in in_flight:
             try:
-                answers.append(await one)
+                answers.append(await pending)
             except FsError as error:
                 answers.append(error)
         failures = [answer for answer in answers if isinstance(answer, FsError)]
         if failures:
             first = failures[0]
+            # A Refusal promises that nothing was committed, so raise one only if every part was refused.
             if isinstance(first, Refusal) and len(failures) < len(answers):
                 raise FsError(first.errno, first.detail)
-            raise next((one for one in failures if not isinstance(one, Refusal)), first)
+            raise next((failure for failure in failures if not isinstance(failure, Refusal)), first)
         last = answers[-1]
         assert isinstance(last, pb.Response)
         return Attr(last.attr)
@@ -100,79 +109,92 @@ class MetaSliceService:
     def commit_here(
         self, ino: int, data: bytes, mtime_ns: int, kill_priv: bool, spills: bool, dated: bool
     ) -> tuple[Attr, list[SliceToCommit]] | None:
-        """Commit the first bytes of a file inline, if a lease allows that without waiting. None: nothing has changed."""
+        """Commit the first bytes of a file inline, if a lease allows that without waiting.
+
+        Return the new attributes and the committed slices, or None if nothing was committed.
+        """
         number = self._client.slice_ids.take()
         if number is None:
             return None
         slices = [SliceToCommit(0, 0, number, len(data), 0, len(data), data, b"")]
-        request = _commit(ino, slices, mtime_ns, kill_priv, False, spills, dated)
+        request = _commit_request(ino, slices, mtime_ns, kill_priv, False, spills, dated)
         change, reservation = request.commit_slices, self._reservation
         if reservation is not None and reservation.limited:
-            change.pool, change.reserved_bytes = reservation.leaves(ino, len(data))
+            change.pool, change.reserved_bytes = reservation.charge_commit(ino, len(data))
         response = self._client.commit_here(request)
         self.settled(number)
         if response is not None:
             return Attr(response.attr), slices
         if reservation is not None and reservation.limited:
-            reservation.came_back(ino, len(data), change.pool, change.reserved_bytes)
+            reservation.refund_commit(ino, len(data), change.pool, change.reserved_bytes)
         return None
 
     def _send(
         self, ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
     ) -> Awaitable[pb.Response]:
         """Send a part. It is queued before this returns, so that parts keep their order."""
-        request = _commit(ino, part, mtime_ns, kill_priv, append, spills, dated)
+        request = _commit_request(ino, part, mtime_ns, kill_priv, append, spills, dated)
         if self._reservation is None or not self._reservation.limited:
             return self._client.change(request)
-        length = sum(one.length for one in part)
-        pool, quota_bytes = self._reservation.leaves(ino, length)
+        length = sum(piece.length for piece in part)
+        pool, quota_bytes = self._reservation.charge_commit(ino, length)
         if quota_bytes:
             request.commit_slices.pool, request.commit_slices.reserved_bytes = pool, quota_bytes
         answer = self._client.change(request)
         if quota_bytes:
             self._reservation.sent(request, answer)
-        return _covered(answer, self._reservation, ino, length, pool, quota_bytes)
+        return _refund_on_failure(answer, self._reservation, ino, length, pool, quota_bytes)
 
     async def read(self, ino: int, first_chunk: int, chunks: int) -> tuple[Attr, dict[int, ChunkMap]]:
-        """The maps of `chunks` (1..64) chunks from `first_chunk`. A chunk without data is absent."""
-        found: dict[int, ChunkMap] = {}
+        """Return the file's attributes, and the maps of `chunks` (1..64) chunks from `first_chunk` on.
+
+        Chunks without data are omitted.
+        """
+        maps: dict[int, ChunkMap] = {}
         attr: Attr | None = None
-        at, end = first_chunk, first_chunk + chunks
-        while at < end:
-            request = pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=at, chunks=end - at))
+        chunk, end = first_chunk, first_chunk + chunks
+        while chunk < end:
+            request = pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=chunk, chunks=end - chunk))
             response = await self._client.read(request)
             fresh = Attr(response.attr)
             if attr is not None and fresh.fields.data_version != attr.fields.data_version:
-                found, at = {}, first_chunk  # the file changed between two parts of the answer
+                maps, chunk = {}, first_chunk  # the file has changed, so start over rather than mix two versions
             else:
-                found |= chunk_maps(response)
-                at += max(response.chunk_count, 1)
+                maps |= chunk_maps(response)
+                chunk += max(response.chunk_count, 1)
             attr = fresh
         assert attr is not None
-        return attr, found
+        return attr, maps
 
     async def read_with_owners(self, ino: int, chunk: int) -> ChunkMap:
-        """The map of one chunk, with the number of owners of its shared slices, and the classes of its slices."""
+        """Return the map of one chunk, with the owner counts of its shared slices and the storage classes of its slices."""
         response = await self._client.read(
             pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=chunk, chunks=1, owners=True))
         )
-        found = chunk_maps(response).get(chunk, ChunkMap((), {}))
-        return found._replace(owners=dict(response.owners), classes=dict(response.classes))
+        chunk_map = chunk_maps(response).get(chunk, ChunkMap((), {}))
+        return chunk_map._replace(owners=dict(response.owners), classes=dict(response.classes))
 
     async def digests(self, ino: int, chunk: int, slice_id: int) -> dict[int, bytes]:
-        """The digests of a slice and of others near it, empty for those without; see meta.proto's ReadDigests."""
-        wanted = pb.ReadDigests(ino=ino, chunk=chunk, slice=slice_id)
-        return dict((await self._client.read(pb.Request(read_digests=wanted))).digests)
+        """Return the digests of a slice and of nearby slices, by slice (see meta.proto's ReadDigests).
+
+        The value is empty for a slice without digests.
+        """
+        query = pb.ReadDigests(ino=ino, chunk=chunk, slice=slice_id)
+        return dict((await self._client.read(pb.Request(read_digests=query))).digests)
 
     async def repack(
         self, slice_id: int, digests: bytes, sources: Sequence[SliceExtent], chunks: Sequence[tuple[int, int]]
     ) -> int:
-        """Point `chunks` (inode, index) at a new, durable slice that holds the bytes of `sources` one after the other; see
-        meta.proto's Repack. Returns how many chunks changed. Refusal with ENOENT: none."""
-        op = pb.Repack(slice=slice_id, digests=digests, inodes=[ino for ino, _ in chunks], chunks=[at for _, at in chunks])
-        for one in sources:
-            op.copies.add(slice=one.slice, off=one.off, len=one.length, to=op.size)
-            op.size += one.length
+        """Point `chunks` (inode, index) at a new, durable slice that concatenates `sources` (see meta.proto's Repack).
+
+        Return the number of changed chunks. Raises a Refusal with ENOENT if no chunk has changed.
+        """
+        op = pb.Repack(
+            slice=slice_id, digests=digests, inodes=[ino for ino, _ in chunks], chunks=[index for _, index in chunks]
+        )
+        for source in sources:
+            op.copies.add(slice=source.slice, off=source.off, len=source.length, to=op.size)
+            op.size += source.length
         return (await self._client.change(pb.Request(repack=op))).affected
 
     async def compact(
@@ -186,8 +208,10 @@ class MetaSliceService:
         *,
         fills: bool = False,
     ) -> int:
-        """Replace ranges of a chunk with a new slice whose objects are durable; see meta.proto's CompactChunk. Returns by how
-        many the extents decreased. Refusal with EAGAIN: the chunk has changed."""
+        """Replace ranges of a chunk with a new slice whose objects are durable (see meta.proto's CompactChunk).
+
+        Return the decrease in the number of extents. Raises a Refusal with EAGAIN if the chunk has changed meanwhile.
+        """
         op = pb.CompactChunk(ino=ino, chunk=chunk, slice=slice_id, digest=digest, digests=digests, fills=fills)
         op.pos.extend([pos for pos, _ in ranges])
         op.len.extend([length for _, length in ranges])
@@ -197,14 +221,14 @@ class MetaSliceService:
         return (await self._client.change(pb.Request(compact_chunk=op))).affected
 
     async def next_chunk(self, ino: int, chunk: int) -> int:
-        """The first chunk from `chunk` on that may hold written data, or one beyond the end of the file."""
+        """Return the first chunk from `chunk` on that may hold written data, or a chunk beyond the end of the file."""
         request = pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=chunk, chunks=1))
         response = await self._client.read(request)
-        has_bytes = any(one.slice != ZEROS for one in response.extents)
+        has_bytes = any(extent.slice != ZEROS for extent in response.extents)
         return chunk if has_bytes else chunk + max(response.chunk_count, 1)
 
 
-def _commit(
+def _commit_request(
     ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
 ) -> pb.Request:
     request = pb.Request()
@@ -213,54 +237,66 @@ def _commit(
     if dated:
         change.dated = True
     add = change.slices.add
-    for one in part:
-        new = add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
-        if one.digests:
-            new.digests, new.storage_class = one.digests, one.storage_class
+    for piece in part:
+        new_slice = add(
+            chunk=piece.chunk,
+            pos=piece.pos,
+            slice=piece.slice,
+            size=piece.size,
+            off=piece.off,
+            len=piece.length,
+            data=piece.data,
+        )
+        if piece.digests:
+            new_slice.digests, new_slice.storage_class = piece.digests, piece.storage_class
     return request
 
 
-async def _covered(
-    sent: asyncio.Future[pb.Response], cover: Reservation, ino: int, length: int, pool: int, quota_bytes: int
+async def _refund_on_failure(
+    answer: asyncio.Future[pb.Response], reservation: Reservation, ino: int, length: int, pool: int, quota_bytes: int
 ) -> pb.Response:
     """Wait for the answer to a commit. If it failed, the file gets its quota back."""
     try:
-        return await sent
+        return await answer
     except FsError:
-        cover.came_back(ino, length, pool, quota_bytes)
+        reservation.refund_commit(ino, length, pool, quota_bytes)
         raise
 
 
 def first_map(response: pb.Response) -> ChunkMap:
     """Like `chunk_maps`, for a response about chunk 0 alone."""
-    extents = [SliceExtent(one.pos, one.len, one.slice, one.off, one.size, one.inline) for one in response.extents]
+    extents = [
+        SliceExtent(extent.pos, extent.len, extent.slice, extent.off, extent.size, extent.inline) for extent in response.extents
+    ]
     inline = response.inline_data
-    return ChunkMap(tuple(extents), {one.slice: one.data for one in inline} if inline else {})
+    return ChunkMap(tuple(extents), {piece.slice: piece.data for piece in inline} if inline else {})
 
 
 def chunk_maps(response: pb.Response) -> dict[int, ChunkMap]:
     """Extents and inline data from a response to ReadSlices or Open, by chunk."""
-    inline = {one.slice: one.data for one in response.inline_data}
+    inline = {piece.slice: piece.data for piece in response.inline_data}
     extents: dict[int, list[SliceExtent]] = {}
     contents: dict[int, dict[int, bytes]] = {}
-    for one in response.extents:
-        chunk, slice_id = one.chunk, one.slice
-        extents.setdefault(chunk, []).append(SliceExtent(one.pos, one.len, slice_id, one.off, one.size, one.inline))
-        if one.inline and slice_id in inline:
+    for extent in response.extents:
+        chunk, slice_id = extent.chunk, extent.slice
+        extents.setdefault(chunk, []).append(
+            SliceExtent(extent.pos, extent.len, slice_id, extent.off, extent.size, extent.inline)
+        )
+        if extent.inline and slice_id in inline:
             contents.setdefault(chunk, {})[slice_id] = inline[slice_id]
-    return {chunk: ChunkMap(tuple(found), contents.get(chunk, {})) for chunk, found in extents.items()}
+    return {chunk: ChunkMap(tuple(chunk_extents), contents.get(chunk, {})) for chunk, chunk_extents in extents.items()}
 
 
 def _parts(slices: Sequence[SliceToCommit]) -> Iterator[list[SliceToCommit]]:
-    """Divide slices into parts within the limits, at least one. Neighbours that share a slice stay together."""
+    """Split slices into one or more parts that each fit into a request. Adjacent pieces of the same slice stay together."""
     part: list[SliceToCommit] = []
     size = 0
     for _, group in groupby(slices, key=attrgetter("slice")):
-        together = list(group)
-        more = sum(len(one.data) for one in together)
-        if part and (len(part) + len(together) > COMMIT_SLICES_MAX or size + more > COMMIT_BYTES_MAX):
+        pieces = list(group)
+        inline_bytes = sum(len(piece.data) for piece in pieces)
+        if part and (len(part) + len(pieces) > COMMIT_SLICES_MAX or size + inline_bytes > COMMIT_BYTES_MAX):
             yield part
             part, size = [], 0
-        part += together
-        size += more
+        part += pieces
+        size += inline_bytes
     yield part

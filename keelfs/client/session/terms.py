@@ -27,7 +27,7 @@ _TRUNCATIONS: Final = (FATTR_SIZE, FATTR_SIZE | FATTR_MTIME | FATTR_MTIME_NOW)
 
 
 def own_cred() -> pb.Cred:
-    """This process's user, whose permissions the service checks."""
+    """Return the credentials of this process's user, for the service's permission checks."""
     uid, gid = own_user()
     return pb.Cred(uid=uid, gid=gid, groups=own_groups())
 
@@ -38,13 +38,13 @@ class Terms:
 
     read_only: bool = False
     append_only: bool = False
-    users: tuple[int, ...] = ()  # empty: any
+    users: tuple[int, ...] = ()  # empty means any user
     groups: tuple[int, ...] = ()
-    squash: bool = False  # every caller acts as the only one of `users`
-    confined: bool = False  # to a directory
+    squash: bool = False  # every caller acts as the single user in `users`
+    confined: bool = False  # the grant is limited to a directory
     expires_s: int = 0  # since the epoch; 0: never
     scope: str = field(default="", compare=False)  # who may do what, as text; empty if the grant allows everything
-    path: bytes = field(default=b"", compare=False)  # of the directory, below the volume's root
+    path: bytes = field(default=b"", compare=False)  # the grant's directory, relative to the volume's root
 
     @classmethod
     def parse(cls, grant_json: str) -> Terms:
@@ -52,7 +52,8 @@ class Terms:
         try:
             grant = json.loads(grant_json or "{}")
             users, groups = (tuple(map(int, grant.get(name, ()))) for name in ("users", "groups"))
-            mode, squash = grant.get("mode"), bool(grant.get("squash") and users and groups)
+            mode = grant.get("mode")
+            squash = bool(grant.get("squash") and users and groups)
             expires_s = int(grant.get("expires_s", 0))
             path = grant.get("path", "").encode("utf-8", "surrogateescape")
         except (ValueError, TypeError, OverflowError, AttributeError) as error:
@@ -71,7 +72,7 @@ class Terms:
         return not self.read_write or bool(self.users)
 
     def wrong_mode(self) -> Refusal:
-        """The error for a change that needs another mode."""
+        """Return the error for a change that the grant's mode does not allow."""
         if self.read_only:
             return Refusal(errno.EROFS, "the grant is read-only")
         return Refusal(errno.EPERM, "the grant is append-only")

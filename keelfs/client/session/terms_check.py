@@ -1,4 +1,4 @@
-"""Which requests the terms of a grant refuse. This is not in terms.py, because core.operations is slow to import."""
+"""Checks requests against the terms of a grant. This is not in terms.py, because core.operations is slow to import."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _TOUCHES: Final = (_NOW, _NOW | FATTR_ATIME | FATTR_MTIME)
 
 
 def refusal(terms: Terms, request: pb.Request, *, change: bool) -> Refusal | None:
-    """The server's answer, if the terms alone decide it."""
+    """Return the refusal that the server would send because of the grant's terms alone, or None."""
     kind = request.WhichOneof("op") or ""
     rewrites = kind in REWRITING or (kind == "setattr" and request.setattr.valid not in _TOUCHES)
     rewrites = rewrites or (kind == "compact_chunk" and not request.compact_chunk.proof)

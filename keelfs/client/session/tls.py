@@ -45,7 +45,7 @@ class ClientTlsFiles:
 
     @classmethod
     def given(cls, ca: str, cert: str, key: str) -> ClientTlsFiles | None:
-        """Create this from the user's options; empty = not set. Raises ClientError if they do not fit together."""
+        """Build this from the TLS options, or return None if all are empty. Raises ClientError if they are inconsistent."""
         if not ca and not cert and not key:
             return None
         if not ca:
@@ -56,7 +56,7 @@ class ClientTlsFiles:
         return cls(Path(ca).absolute(), Path(cert).absolute() if cert else None, Path(key).absolute() if key else None)
 
     def read(self) -> tuple[bytes, bytes | None, bytes | None]:
-        """The files' contents: authority, key, certificate. Raises ClientError."""
+        """Return the contents of the files: CA, key and certificate. Raises ClientError."""
         return _read(self.ca), _read(self.key) if self.key else None, _read(self.cert) if self.cert else None
 
     def context(self) -> TlsContext:
@@ -64,18 +64,21 @@ class ClientTlsFiles:
         return TlsContext(self)
 
     def expired(self, now: datetime.datetime | None = None) -> str:
-        """A message about an expired file: which, since when, and what to do. Empty if none has expired."""
-        from cryptography import x509  # here, because it loads slowly and is needed only after an error
+        """Return a message that says which certificate has expired, when, and what to do, or "" if none has expired."""
+        from cryptography import x509  # imported late, because it loads slowly and is needed only after an error
 
         now = now or datetime.datetime.now(datetime.UTC)
-        for path, what in ((self.cert, "this client's certificate"), (self.ca, "the cluster's authority")):
+        for path, description in ((self.cert, "this client's certificate"), (self.ca, "the cluster's authority")):
             try:
-                found = x509.load_pem_x509_certificates(path.read_bytes()) if path is not None else []
+                certificates = x509.load_pem_x509_certificates(path.read_bytes()) if path is not None else []
             except (OSError, ValueError):
                 continue
-            if found and all(one.not_valid_after_utc < now for one in found):
-                until = max(one.not_valid_after_utc for one in found)
-                return f"{path} ({what}) expired on {until:%Y-%m-%d %H:%M} UTC; make a new one with: keelfs cluster certs renew"
+            if certificates and all(certificate.not_valid_after_utc < now for certificate in certificates):
+                expiry = max(certificate.not_valid_after_utc for certificate in certificates)
+                return (
+                    f"{path} ({description}) expired on {expiry:%Y-%m-%d %H:%M} UTC; "
+                    "make a new one with: keelfs cluster certs renew"
+                )
         return ""
 
 
@@ -86,7 +89,7 @@ class TlsContext:
     def __init__(self, files: ClientTlsFiles) -> None:
         """Load the files, and build the first context. Raises ClientError."""
         self.files = files
-        self._seen = self._signature()
+        self._last_signature = self._signature()
         self._context, self._contents = _context(files), files.read()
 
     def current(self) -> ssl.SSLContext:
@@ -95,15 +98,15 @@ class TlsContext:
         return self._context
 
     def contents(self) -> tuple[bytes, bytes | None, bytes | None]:
-        """The contents of the same files: authority, key, certificate."""
+        """Return the contents of the files behind the current context: CA, key and certificate."""
         self._refresh()
         return self._contents
 
     def _refresh(self) -> None:
-        now = self._signature()
-        if now == self._seen:
+        signature = self._signature()
+        if signature == self._last_signature:
             return
-        self._seen = now
+        self._last_signature = signature
         try:
             self._context, self._contents = _context(self.files), self.files.read()
         except ClientError as error:
@@ -130,7 +133,7 @@ class ConnectionSecurity:
             raise ClientError("a token is sent only over TLS; give --tls-ca, the cluster's authority", exit_code=ExitCode.USAGE)
 
     def refusal(self, address: Address) -> str | None:
-        """Why the client must not connect to this address, or None if it may."""
+        """Return why the client must not connect to this address, or None if it may."""
         if self.tls is not None or self.insecure or address.is_loopback:
             return None
         return (
@@ -140,7 +143,7 @@ class ConnectionSecurity:
 
 
 def _context(files: ClientTlsFiles) -> ssl.SSLContext:
-    files.read()  # its errors name the file
+    files.read()  # called for its errors, which name the unreadable file
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -153,8 +156,8 @@ def _context(files: ClientTlsFiles) -> ssl.SSLContext:
             # A key with a passphrase is refused: a mount cannot ask for it.
             context.load_cert_chain(files.cert, files.key, password=_no_passphrase)
         except (ssl.SSLError, ValueError) as error:
-            why = f"{files.cert} (--tls-cert) and {files.key} (--tls-key) cannot be used together: {_reason(error)}"
-            raise ClientError(why, exit_code=ExitCode.USAGE) from None
+            message = f"{files.cert} (--tls-cert) and {files.key} (--tls-key) cannot be used together: {_reason(error)}"
+            raise ClientError(message, exit_code=ExitCode.USAGE) from None
     return context
 
 
@@ -162,8 +165,8 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except PermissionError:
-        why = f"no permission to read {path}: run this as root, or name your own files (--tls-ca, --tls-cert, --tls-key)"
-        raise ClientError(why, exit_code=ExitCode.USAGE) from None
+        message = f"no permission to read {path}: run this as root, or name your own files (--tls-ca, --tls-cert, --tls-key)"
+        raise ClientError(message, exit_code=ExitCode.USAGE) from None
     except OSError as error:
         raise ClientError(f"{path} cannot be read: {error.strerror}", exit_code=ExitCode.USAGE) from None
 
@@ -177,31 +180,34 @@ def _reason(error: Exception) -> str:
 
 
 def port_advice(node: str) -> str:
-    """Advise a user who has given an admin address as SERVER, so that the command has tried the next port, `node`."""
+    """Return advice for a user who may have given an admin address as SERVER.
+
+    `node` is the address that the command has tried, whose port is one higher than the user's.
+    """
     host, _, port = node.rpartition(":")
     return f"If you named {host}:{int(port) - 1} and that is already the admin port, give it with --admin"
 
 
 def admin_port_failure(files: ClientTlsFiles, node: str, details: str) -> ClientError:
-    """Explain why no TLS connection to an admin port came about. `details`: the text of gRPC's error."""
+    """Return an error that explains why a TLS connection to an admin port has failed. `details` is gRPC's error text."""
     if "WRONG_VERSION_NUMBER" in details:
-        why = f"{node} does not use TLS; omit --tls-ca, or set up TLS on the server"
-        return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
+        message = f"{node} does not use TLS; omit --tls-ca, or set up TLS on the server"
+        return ClientError(message, exit_code=ExitCode.UNAVAILABLE)
     if expired := files.expired():
         return ClientError(f"no TLS connection to {node}: {expired}", exit_code=ExitCode.DENIED)
     if "certificate has expired" in details:
-        why = f"the certificate of {node} has expired; make a new one for the node with: keelfs cluster certs renew"
-        return ClientError(why, exit_code=ExitCode.DENIED)
+        message = f"the certificate of {node} has expired; make a new one for the node with: keelfs cluster certs renew"
+        return ClientError(message, exit_code=ExitCode.DENIED)
     if "CERTIFICATE_VERIFY_FAILED" in details:
         return ClientError(f"the certificate of {node} was not signed by the CA in --tls-ca", exit_code=ExitCode.DENIED)
     if "Hostname Verification" in details:
-        why = f"the certificate of {node} was not made for that address; add it with 'keelfs cluster certs renew --host'"
-        return ClientError(why, exit_code=ExitCode.DENIED)
+        message = f"the certificate of {node} was not made for that address; add it with 'keelfs cluster certs renew --host'"
+        return ClientError(message, exit_code=ExitCode.DENIED)
     if files.cert is None:
-        why = (
+        message = (
             f"the admin port {node} needs a client certificate; give --tls-cert and --tls-key. A token is not enough. "
             "Plain users name a path on a mount instead of a URL, or ask an administrator"
         )
-        return ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)
-    why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert). {port_advice(node)}"
-    return ClientError(why, exit_code=ExitCode.DENIED)
+        return ClientError(message, exit_code=ExitCode.DENIED, errno=errno.EACCES)
+    message = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert). {port_advice(node)}"
+    return ClientError(message, exit_code=ExitCode.DENIED)

@@ -23,32 +23,35 @@ _log = get_logger(__name__)
 
 
 class TokenSource:
-    """A token, and the file in which newer ones may appear. `is_variable`: that is the file of the environment, if any."""
+    """A token, and the file from which renewed tokens are read.
+
+    `is_variable` means that the token comes from KEELFS_TOKEN, which is then read again with `current_credentials`.
+    """
 
     def __init__(self, token: str, path: Path | None = None, *, is_variable: bool = False) -> None:
         self._is_variable = is_variable
         self._token = token
         self.path = path
-        self._trouble = ""
+        self._last_error = ""
 
     @classmethod
     def of_file(cls, path: Path) -> TokenSource:
-        """A source that reads its token from a file; from a pipe only once. Raises ClientError."""
+        """Return a source that reads its token from a file. A pipe is read only once. Raises ClientError."""
         if _JWT_START.match(path.name):
             raise ClientError("give the name of a file with the token, not the token itself", exit_code=ExitCode.USAGE)
         return cls(read_token(path), path.absolute() if os.path.isfile(path) else None)
 
     def current(self) -> str:
-        """The token for the next attach. While the file has none, the last one stays in use."""
+        """Return the token for the next attach. While the file has no valid token, the previous token stays in use."""
         try:
             token = self._read()
             if len(token.rpartition(".")[2]) < min(len(self._token.rpartition(".")[2]), _SIGNATURE_CHARS):
                 raise ClientError("the token is cut off; write the file again")
-            self._token, self._trouble = token, ""
+            self._token, self._last_error = token, ""
         except ClientError as error:
-            if str(error) != self._trouble:
+            if str(error) != self._last_error:
                 _log.warning("the token file cannot be used; keeping the old token", why=str(error))
-            self._trouble = str(error)
+            self._last_error = str(error)
         return self._token
 
     def _read(self) -> str:
@@ -58,18 +61,21 @@ class TokenSource:
 
 
 def read_token(source: Path | int) -> str:
-    """The token in a file or behind a descriptor. Raises ClientError."""
-    where = f"descriptor {source}" if isinstance(source, int) else str(source)
+    """Read a token from a path or a file descriptor. Raises ClientError."""
+    origin = f"descriptor {source}" if isinstance(source, int) else str(source)
     try:
         with open(source, "rb", closefd=not isinstance(source, int)) as file:
-            return token_in(file.read(2 * TOKEN_BYTES_MAX), where)
+            return token_in(file.read(2 * TOKEN_BYTES_MAX), origin)
     except OSError as error:
-        raise ClientError(f"cannot read the token from {where}: {error.strerror}", exit_code=ExitCode.USAGE) from None
+        raise ClientError(f"cannot read the token from {origin}: {error.strerror}", exit_code=ExitCode.USAGE) from None
 
 
-def token_in(data: bytes, where: str) -> str:
-    """Check the form, so that a wrong file, such as a private key, is never sent. Raises ClientError."""
+def token_in(data: bytes, origin: str) -> str:
+    """Return the token in `data`, or raise a ClientError that names `origin`.
+
+    The syntax is checked so that the contents of a wrong file, such as a private key, are never sent.
+    """
     token = data.strip()
     if len(token) > TOKEN_BYTES_MAX or not _FORM.fullmatch(token):
-        raise ClientError(f"{where} holds no token; create one with `keelfs token create`", exit_code=ExitCode.USAGE)
+        raise ClientError(f"{origin} holds no token; create one with `keelfs token create`", exit_code=ExitCode.USAGE)
     return token.decode()

@@ -1,8 +1,9 @@
 """Tracks this mount's changes of file contents until every other mount shows them.
 
-The service answers such a change at once, because the mount holds locks until then that its own acknowledgements may need. If
-other mounts have yet to acknowledge it, the answer says `unacknowledged`, and an AwaitAcknowledged request follows. Like every
-request, it is sent again after a lost connection.
+The service answers such a change without waiting for other mounts. Waiting could deadlock: until the answer, this mount holds
+locks that its own acknowledgements may need. If other mounts have yet to acknowledge the change, the answer has
+`unacknowledged` set, and this mount sends an AwaitAcknowledged request. Like every request, it is sent again after a lost
+connection.
 """
 
 from __future__ import annotations
@@ -18,25 +19,28 @@ from keelfs.protos import meta_pb2 as pb
 class Visibility:
     def __init__(self, sender: RequestSender) -> None:
         self._sender = sender
-        self._asked: dict[int, set[asyncio.Future[pb.Response]]] = {}  # by inode
+        self._pending: dict[int, set[asyncio.Future[pb.Response]]] = {}  # unanswered AwaitAcknowledged requests, by inode
 
     def unacknowledged(self, ino: int, seq: int) -> None:
-        """The change `seq` was answered, but other mounts may still show the old contents."""
-        asked = self._sender.submit(pb.Request(await_acknowledged=pb.AwaitAcknowledged(seq=seq)), False, None)
-        self._asked.setdefault(ino, set()).add(asked)
-        asked.add_done_callback(partial(self._answered, ino))
+        """Start to wait for other mounts to acknowledge the change `seq`, which the service has already answered."""
+        answer = self._sender.submit(pb.Request(await_acknowledged=pb.AwaitAcknowledged(seq=seq)), False, None)
+        self._pending.setdefault(ino, set()).add(answer)
+        answer.add_done_callback(partial(self._answered, ino))
 
     def visible(self, ino: int) -> Awaitable[None] | None:
-        """An awaitable that completes when all other mounts show the file's answered changes; None if they do."""
-        asked = self._asked.get(ino)
-        return None if asked is None else _all(tuple(asked))
+        """Return an awaitable that completes when all other mounts see the file's answered changes, or None if they
+        already do.
+        """
+        answers = self._pending.get(ino)
+        return None if answers is None else _wait_for_all(tuple(answers))
 
-    def _answered(self, ino: int, asked: asyncio.Future[pb.Response]) -> None:
-        asked.exception()  # only the end of the session fails it, and the change is durable all the same
-        self._asked[ino].remove(asked)
-        if not self._asked[ino]:
-            del self._asked[ino]
+    def _answered(self, ino: int, answer: asyncio.Future[pb.Response]) -> None:
+        # Retrieve and ignore any error. The request fails only when the session ends, and the change is durable anyway.
+        answer.exception()
+        self._pending[ino].remove(answer)
+        if not self._pending[ino]:
+            del self._pending[ino]
 
 
-async def _all(asked: tuple[asyncio.Future[pb.Response], ...]) -> None:
-    await asyncio.wait(asked)
+async def _wait_for_all(answers: tuple[asyncio.Future[pb.Response], ...]) -> None:
+    await asyncio.wait(answers)

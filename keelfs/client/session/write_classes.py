@@ -24,30 +24,34 @@ _DIRECTORIES_MAX: Final = 4096
 _log = get_logger(__name__)
 
 
-class _Question(NamedTuple):
+class _CachedQuery(NamedTuple):
     until_s: float
     answer: asyncio.Future[pb.Response]
 
 
 class WriteClasses:
-    """Asks the servers once in FRESH_S for each directory, and never in a volume that has had no `write=` rule."""
+    """Looks up the storage class of each directory, and caches it for FRESH_S.
+
+    It sends no requests in a volume that has never had a `write=` rule.
+    """
 
     def __init__(self, client: MetaClient) -> None:
         self._client = client
-        self._questions: BoundedMap[int, _Question] = BoundedMap(_DIRECTORIES_MAX)
+        self._queries: BoundedMap[int, _CachedQuery] = BoundedMap(_DIRECTORIES_MAX)
         self._refused_until_s: dict[str, float] = {}
 
     async def of(self, directory: int) -> str:
-        """The class for files in a directory; "" for the default class, and for directory 0."""
+        """Return the storage class for new data in a directory. The result is "" for the default class, and for directory 0."""
         if not directory or not self._client.settings.write_classes:
             return ""
-        now_s, question = asyncio.get_running_loop().time(), self._questions.get(directory)
-        if question is None or now_s >= question.until_s:
+        now_s, query = asyncio.get_running_loop().time(), self._queries.get(directory)
+        if query is None or now_s >= query.until_s:
             request = pb.Request(at_once=True, getxattr=pb.GetXattr(ino=directory, name=ATTRIBUTE))
-            self._questions.put(directory, question := _Question(now_s + FRESH_S, self._client.read(request)))
+            query = _CachedQuery(now_s + FRESH_S, self._client.read(request))
+            self._queries.put(directory, query)
         try:
-            name = (await asyncio.shield(question.answer)).data.decode(errors="replace")
-        except FsError as error:  # for example, the directory is gone. A class is not worth a failed write
+            name = (await asyncio.shield(query.answer)).data.decode(errors="replace")
+        except FsError as error:  # for example, the directory was removed; that must not fail the write
             _log.info("new data goes to the default storage class", directory=directory, why=str(error))
             return ""
         return name if now_s >= self._refused_until_s.get(name, now_s) else ""

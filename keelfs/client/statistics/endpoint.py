@@ -1,10 +1,10 @@
-"""Answers questions about a mount on a Unix socket. Nothing here waits for the metadata service or the object store.
+"""Serves a mount's statistics on a Unix socket. Nothing here waits for the metadata service or the object store.
 
 A client sends one line of JSON, with a Filter (operation_log.py) as a list:
 
     {"ask": "report"}                                   a serialized MountReport, up to the end of the connection
     {"ask": "recent", "seconds": 10, "filter": [...]}   lines of JSON, each an OperationBatch as a list
-    {"ask": "follow", "filter": [...]}                  the same, until the client leaves
+    {"ask": "follow", "filter": [...]}                  the same, until the client disconnects
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from keelfs.client.statistics.operation_log import Filter, OperationBatch, Opera
 from keelfs.client.statistics.reports import Statistics
 
 CLIENTS_MAX: Final = 16
-UNSENT_BYTES_MAX: Final = 1 << 20  # beyond it, a reader that follows misses requests
-_QUESTION_S: Final = 10.0
+UNSENT_BYTES_MAX: Final = 1 << 20  # with more unsent output, a "follow" client misses requests
+_REQUEST_TIMEOUT_S: Final = 10.0
 
 _log = get_logger(__name__)
 
@@ -36,21 +36,22 @@ def serving(path: Path | None, statistics: Statistics) -> AbstractAsyncContextMa
             return
         try:
             async with clients:
-                async with asyncio.timeout(_QUESTION_S):  # noqa: TID251  # no operation runs this
-                    question = json.loads(await reader.readline())
-                await _answer(statistics, question, reader, writer)
+                async with asyncio.timeout(_REQUEST_TIMEOUT_S):  # noqa: TID251  # no operation runs this
+                    query = json.loads(await reader.readline())
+                await _answer(statistics, query, reader, writer)
         except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, TimeoutError) as error:
             _log.warning("cannot answer a question on the statistics socket", why=repr(error)[:200])
 
     return listening(path, answer, "`keelfs client profile` and `keelfs client log` cannot reach this mount")
 
 
-async def _answer(statistics: Statistics, question: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    if question["ask"] == "report":
+async def _answer(statistics: Statistics, query: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    if query["ask"] == "report":
         writer.write(statistics.report().SerializeToString())
         return
-    wanted = Filter(*question["filter"])
-    wanted = wanted._replace(from_s=max(0.0, float(wanted.from_s)))  # the driver compares with it
+    request_filter = Filter(*query["filter"])
+    # Validate `from_s` here, because the driver compares each request's duration with it.
+    request_filter = request_filter._replace(from_s=max(0.0, float(request_filter.from_s)))
 
     async def send(batch: OperationBatch) -> None:
         if writer.is_closing():
@@ -66,7 +67,7 @@ async def _answer(statistics: Statistics, question: Any, reader: asyncio.StreamR
             raise ConnectionResetError
         return writer.transport.get_write_buffer_size() < UNSENT_BYTES_MAX
 
-    if question["ask"] == "recent":
-        await OperationLog(statistics, wanted, send_and_wait).recent(float(question["seconds"]))
-    elif question["ask"] == "follow":
-        await OperationLog(statistics, wanted, send).follow(is_ready)
+    if query["ask"] == "recent":
+        await OperationLog(statistics, request_filter, send_and_wait).recent(float(query["seconds"]))
+    elif query["ask"] == "follow":
+        await OperationLog(statistics, request_filter, send).follow(is_ready)

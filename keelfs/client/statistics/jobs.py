@@ -11,8 +11,8 @@ from typing import Final
 from keelfs.base.workers import Workers
 from keelfs.protos.user_loads import REPORTED_MAX, UNKNOWN_UID, UserLoad, busiest
 
-_PERIODS: Final = 3  # as long as the leader's window
-_PROCESSES_MAX: Final = 1024  # in one period; further ones count for their user, without a job
+_PERIODS: Final = 3  # together they cover the leader's window
+_PROCESSES_MAX: Final = 1024  # per period; further processes are attributed to their user, without a job
 _READ_BYTES_MAX: Final = 256 << 10
 #: The control group comes first, because a process chooses its own environment.
 _SOURCES: Final = (
@@ -23,13 +23,14 @@ _SOURCES: Final = (
 
 
 def job_of(directory: str) -> str:
-    """The job of the process with this directory in /proc: "job NUMBER", "pod UID", or "" if none is known.
+    """Return the job of the process whose /proc directory is given: "job NUMBER", "pod UID", or "" if none is known.
 
-    Never call this on the event loop: the kernel takes locks that a process may hold while it waits for the mount."""
+    Never call this on the event loop: the kernel takes locks that a process may hold while it waits for the mount.
+    """
     for name, kind, pattern in _SOURCES:
         with contextlib.suppress(OSError), open(f"{directory}/{name}", "rb", buffering=0) as file:
-            if found := pattern.search(file.read(_READ_BYTES_MAX)):
-                return f"{kind} {found[1].decode().replace('_', '-')}"
+            if match := pattern.search(file.read(_READ_BYTES_MAX)):
+                return f"{kind} {match[1].decode().replace('_', '-')}"
     return ""
 
 
@@ -54,12 +55,13 @@ class JobLoads:
     """Counts by process, and adds the counts up at the end of each period. For the event loop only."""
 
     def __init__(self, now_s: float) -> None:
-        self.recent: list[UserLoad] = []  # the busiest of the last periods
+        self.recent: list[UserLoad] = []  # the busiest users and jobs of the last periods
         self._began_s = now_s
         self._counts: dict[tuple[int, int], ProcessCounts] = {}  # by user and process
-        self._periods: deque[tuple[float, list[UserLoad]]] = deque(maxlen=_PERIODS)  # start, and amounts in place of rates
+        # The start of each period and its loads, which hold totals instead of rates.
+        self._periods: deque[tuple[float, list[UserLoad]]] = deque(maxlen=_PERIODS)
         self._thread = Workers("jobs", 1)
-        self._asked = self._answered = 0
+        self._lookups_started = self._lookups_finished = 0
 
     def counts_of(self, uid: int | None, pid: int) -> ProcessCounts:
         uid = UNKNOWN_UID if uid is None else uid
@@ -68,19 +70,24 @@ class JobLoads:
         counts = self._counts.get((uid, pid))
         if counts is None:
             counts = self._counts[uid, pid] = ProcessCounts()
-            if pid and self._asked - self._answered < _PROCESSES_MAX:  # the thread may hang
-                self._asked += 1
+            if (
+                pid and self._lookups_started - self._lookups_finished < _PROCESSES_MAX
+            ):  # Bound the backlog, because the thread may hang.
+                self._lookups_started += 1
                 self._thread.send(self._find_job, pid, counts)
         return counts
 
     def next_period(self, now_s: float) -> None:
-        done = (UserLoad(uid, it.job, it.operations, it.read_bytes, it.written_bytes) for (uid, _), it in self._counts.items())
-        self._periods.append((self._began_s, busiest(done, REPORTED_MAX)))
+        period_loads = (
+            UserLoad(uid, counts.job, counts.operations, counts.read_bytes, counts.written_bytes)
+            for (uid, _), counts in self._counts.items()
+        )
+        self._periods.append((self._began_s, busiest(period_loads, REPORTED_MAX)))
         self._began_s, self._counts = now_s, {}
         span_s = max(now_s - self._periods[0][0], 1.0)
-        sums = busiest((one for _, loads in self._periods for one in loads), REPORTED_MAX)
+        sums = busiest((load for _, loads in self._periods for load in loads), REPORTED_MAX)
         self.recent = [UserLoad(uid, job, *(amount / span_s for amount in amounts)) for uid, job, *amounts in sums]
 
     def _find_job(self, pid: int, counts: ProcessCounts) -> None:
         counts.job = job_of(f"/proc/{pid}")
-        self._answered += 1
+        self._lookups_finished += 1

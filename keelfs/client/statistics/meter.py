@@ -1,4 +1,4 @@
-"""Counts and times the kernel's requests, at a cost that the fastest of them do not notice (docs/internals/decisions/0053).
+"""Counts and times the kernel's requests, with negligible overhead even for the fastest (docs/internals/decisions/0053).
 
 Every request is counted and timed. It is *recorded* (in a histogram and among the recent samples) only if it is slow, or if
 its lane's countdown ends. The fast requests that follow a sample in its lane add to that sample's weight. So counts are exact,
@@ -69,18 +69,18 @@ class MountTotals:
 
 @dataclass(slots=True, eq=False)
 class MeterLane:
-    """The requests of one name that had to wait, or those that did not."""
+    """The counters for one type of request. Each type has one lane for requests that waited, and one for those that did not."""
 
     name: str
     waits: bool
-    latency: Durations  # of its group
-    store: Waits | None  # the transfers that it may wait for
+    latency: Durations  # shared by all lanes of the group
+    store: Waits | None  # the transfers that these requests may wait for
     countdown: int = 1
     gap: int = 1  # the countdown when the lane was last settled
-    count: int = 0  # until then
-    counts_before: tuple[int, int] = (0, 0)  # at the start of the previous period, and of this one
+    count: int = 0  # the number of requests when the lane was last settled
+    counts_before: tuple[int, int] = (0, 0)  # `count` at the start of the previous and the current period
     last: RequestSample | None = None
-    last_counts: ProcessCounts = field(default_factory=ProcessCounts)  # of the process that made it
+    last_counts: ProcessCounts = field(default_factory=ProcessCounts)  # of the process behind `last`
 
 
 class Lanes(NamedTuple):
@@ -88,8 +88,8 @@ class Lanes(NamedTuple):
     waiting: MeterLane
 
 
-#: MeterLane, start, inode, request, uid (None if unknown), thread. These attributes of the request are used if it has them:
-#: `name`, `newdir`, `newname`, `size`. A plain tuple, because every request that waits needs one.
+#: A request in progress: (lane, start time, inode, request, uid or None, thread ID). The request's attributes `name`, `newdir`,
+#: `newname` and `size` are used if it has them. This is a plain tuple for speed, because every request that waits needs one.
 Call: TypeAlias = tuple[MeterLane, float, int, Any, int | None, int]
 
 
@@ -100,7 +100,7 @@ class RequestSample:
     lane: MeterLane
     began_s: float
     duration_s: float
-    store_s: float  # the part in which a transfer that it may have needed was under way
+    store_s: float  # the part of the duration that overlapped with a transfer that the request may have needed
     errno: int
     uid: int | None
     process: Process
@@ -113,7 +113,10 @@ class RequestSample:
 
 
 class RequestMeter:
-    """Samples requests, on the event loop only. `samples`: the recent ones, sorted by end. `root`: the mount's top inode."""
+    """Samples requests. For the event loop only.
+
+    `samples` has the recent samples, sorted by their end time. `root` is the mount's root inode.
+    """
 
     def __init__(self, fetches: Waits, uploads: Waits, root: int, chance: Callable[[], float] = CHANCE.random) -> None:
         self.totals = MountTotals()
@@ -141,16 +144,19 @@ class RequestMeter:
 
     def end(self, key: object, now_s: float, value: object, code: int) -> None:
         """Finish a waiting request that was answered with `value`, or with the errno `code`. Unknown keys are ignored."""
-        found = self._waiting.pop(key, None)
-        if found is not None:
-            call, busy_s = found
+        entry = self._waiting.pop(key, None)
+        if entry is not None:
+            call, busy_s = entry
             lane = call[0]
             lane.countdown -= 1
             if lane.countdown <= 0 or now_s - call[1] >= self.record_from_s:
                 self.record(call, now_s, value, code, _busy_since(lane, busy_s, now_s))
 
     def record(self, call: Call, now_s: float, value: object, code: int, store_s: float = 0.0) -> None:
-        """Pass a request to the taps, and keep it if it is slow or its turn has come. The caller has counted the lane down."""
+        """Pass a request to the taps, and keep it as a sample if it is slow or its lane's countdown has ended.
+
+        The caller must have decremented the countdown.
+        """
         sample = self._sample(call, now_s, value, code, store_s)
         for tap, from_s in self._taps.items():
             if sample.duration_s >= from_s:
@@ -159,7 +165,7 @@ class RequestMeter:
         is_slow = sample.duration_s >= SLOW_S
         if not is_slow and lane.countdown > 0:
             return
-        lane.countdown += 1  # it counts by itself, not in the weight of another sample
+        lane.countdown += 1  # count this request by itself, not in the weight of another sample
         lane.count += 1
         lane.latency.observe(sample.duration_s)
         self.samples.append(sample)
@@ -168,7 +174,8 @@ class RequestMeter:
         if not is_slow:
             _settle(lane)
             lane.last, lane.last_counts = sample, counts
-            lane.countdown = lane.gap = 1 + int(self._chance() * min((lane.count - lane.counts_before[0]) >> 2, _GAP_MAX))
+            recent_count = lane.count - lane.counts_before[0]
+            lane.countdown = lane.gap = 1 + int(self._chance() * min(recent_count >> 2, _GAP_MAX))
 
     def _sample(self, call: Call, now_s: float, value: object, code: int, store_s: float) -> RequestSample:
         lane, began_s, ino, request, uid, thread = call
@@ -192,17 +199,17 @@ class RequestMeter:
 
     # --- for readers
 
-    def tap(self, take: Callable[[RequestSample], None], from_s: float) -> None:
-        """Give `take` every request that lasts at least so long, until `untap`. Below SLOW_S that has a cost."""
-        self._taps[take] = from_s
+    def tap(self, callback: Callable[[RequestSample], None], from_s: float) -> None:
+        """Call `callback` for every request that lasts at least `from_s`, until `untap`. A value below SLOW_S adds overhead."""
+        self._taps[callback] = from_s
         self.record_from_s = min(self.record_from_s, from_s)
 
-    def untap(self, take: Callable[[RequestSample], None]) -> None:
-        del self._taps[take]
+    def untap(self, callback: Callable[[RequestSample], None]) -> None:
+        del self._taps[callback]
         self.record_from_s = min([SLOW_S, *self._taps.values()])
 
     def waiting(self, now_s: float, least_s: float = 0.0, after_s: float = float("-inf")) -> list[RequestSample]:
-        """The requests without an answer that have waited for `least_s`, and began after `after_s`. Oldest first."""
+        """Return the unanswered requests that began after `after_s` and have waited at least `least_s`, oldest first."""
         return [
             self._sample(call, now_s, None, WAITING, _busy_since(call[0], busy_s, now_s))
             for call, busy_s in self._waiting.values()
@@ -214,17 +221,19 @@ class RequestMeter:
         return sum(map(_settle, self._all_lanes()))
 
     def next_period(self) -> None:
-        """Call this every few seconds, so that the gaps between samples shrink when the load falls."""
+        """Start a new sampling period. Call this every few seconds, so that the gaps between samples shrink when the load
+        falls.
+        """
         for lane in self._all_lanes():
             lane.counts_before = lane.counts_before[1], _settle(lane)
             lane.countdown = lane.gap = 1
         self._jobs.next_period(time.monotonic())
 
     def report(self, now_s: float) -> report_pb2.MountReport:
-        """The requests' part of a report."""
+        """Return a MountReport with only the fields about requests."""
         self.settle()
         cached = [lanes for name, lanes in self.lanes.items() if GROUPS[name] in _CACHED]
-        began = (call[1] for call, _ in self._waiting.values() if GROUPS[call[0].name] != "lock")
+        start_times = (call[1] for call, _ in self._waiting.values() if GROUPS[call[0].name] != "lock")
         return report_pb2.MountReport(
             operations=messages(self._latencies),
             cache_hits={"metadata": sum(lanes.at_once.count for lanes in cached)},
@@ -232,9 +241,9 @@ class RequestMeter:
             errors=self.totals.errors,
             read_bytes=self.totals.read_bytes,
             written_bytes=self.totals.written_bytes,
-            users=[report_pb2.UserLoad(**one._asdict()) for one in self._jobs.recent],
+            users=[report_pb2.UserLoad(**load._asdict()) for load in self._jobs.recent],
             requests_waiting=len(self._waiting),
-            longest_wait_ms=round(1000 * (now_s - next(began, now_s))),
+            longest_wait_ms=round(1000 * (now_s - next(start_times, now_s))),
         )
 
     def _all_lanes(self) -> Iterator[MeterLane]:

@@ -1,6 +1,7 @@
-"""Describes a mount's requests for people: the recent ones, or each one as it ends.
+"""Produces a readable log of a mount's requests: either the recent samples, or each request as it finishes.
 
-The work is done in small pieces between the kernel's requests. A reader that is behind costs nothing: it misses requests.
+The work is done in small pieces between the kernel's requests. A reader that falls behind misses requests, and does not slow
+the mount.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from keelfs.client.statistics.paths import InodePaths
 if TYPE_CHECKING:
     from keelfs.client.statistics.reports import Statistics
 
-HANGING_S: Final = 1.0  # a request without an answer is shown after so long
+HANGING_S: Final = 1.0  # an unanswered request is shown after this time
 PAUSE_S: Final = 0.1
 _PAUSE_MAX_S: Final = 1.0
 _QUEUE_MAX: Final = 50_000
@@ -26,7 +27,7 @@ _RESULTS: Final = {**errno.errorcode, 0: "ok", WAITING: "waiting"}
 
 
 class LoggedOperation(NamedTuple):
-    """One request of the kernel. docs/reference/json.md explains the fields. `weight`: how many requests it stands for."""
+    """One request of the kernel, which stands for `weight` requests. docs/reference/json.md explains the fields."""
 
     time_ns: int
     operation: str
@@ -70,7 +71,11 @@ class Filter(NamedTuple):
 
 
 class OperationBatch(NamedTuple):
-    """Logged requests. `missed`: how many passed unseen before these. `span_ns`: the time that `recent` covers."""
+    """A batch of logged requests.
+
+    `missed` is the number of requests that were skipped before this batch. `span_ns` is the start and end of the time that
+    `recent` covers.
+    """
 
     operations: Sequence[LoggedOperation] = ()
     missed: int = 0
@@ -78,12 +83,14 @@ class OperationBatch(NamedTuple):
 
 
 class OperationLog:
-    """The operation log of one reader. `send` delivers a batch, and may wait. Its exceptions end the reading."""
+    """The operation log of one reader. `send` delivers a batch, and may wait. If it raises an exception, the log stops."""
 
-    def __init__(self, statistics: Statistics, wanted: Filter, send: Callable[[OperationBatch], Awaitable[None]]) -> None:
+    def __init__(
+        self, statistics: Statistics, request_filter: Filter, send: Callable[[OperationBatch], Awaitable[None]]
+    ) -> None:
         self._meter = statistics.requests
         self._paths = InodePaths(statistics.mountpoint, statistics.meta.root, statistics.dirs)
-        self._wanted = wanted
+        self._filter = request_filter
         self._send = send
         self._queue: list[RequestSample] = []
         self._missed = 0
@@ -95,22 +102,25 @@ class OperationLog:
         now_s, now_ns, samples = time.monotonic(), time.time_ns(), list(self._meter.samples)
         if len(samples) == SAMPLES_MAX:  # older ones are gone
             seconds = min(seconds, now_s - samples[0].began_s - samples[0].duration_s)
-        samples = [one for one in samples if one.began_s + one.duration_s >= now_s - seconds]
+        samples = [sample for sample in samples if sample.began_s + sample.duration_s >= now_s - seconds]
         async for operations in self._described([*samples, *self._meter.waiting(now_s)], weighted=True):
             await self._send(OperationBatch(operations))
         await self._send(OperationBatch(span_ns=(now_ns - round(seconds * 1e9), now_ns)))
 
     async def follow(self, is_ready: Callable[[], bool] = lambda: True) -> None:
-        """Send an empty batch, then the requests as they end or begin to hang. `is_ready`: whether the reader takes more."""
-        hanging_s = max(HANGING_S, self._wanted.from_s)
+        """Send an empty batch, and then each request as it finishes or begins to hang.
+
+        `is_ready` returns whether the reader can accept more.
+        """
+        hanging_s = max(HANGING_S, self._filter.from_s)
         shown_s = float("-inf")  # the start of the last request that was shown as hanging
-        self._meter.tap(self._take, self._wanted.from_s)
+        self._meter.tap(self._take, self._filter.from_s)
         try:
             await self._send(OperationBatch())
             while True:
                 await asyncio.sleep(min(PAUSE_S + 10 * self._searched_s, _PAUSE_MAX_S))
                 if not is_ready():
-                    await self._stand_by(is_ready)
+                    await self._pause_until(is_ready)
                 hanging = self._meter.waiting(time.monotonic(), hanging_s, shown_s)
                 shown_s = hanging[-1].began_s if hanging else shown_s
                 samples, self._queue = self._queue, []
@@ -128,25 +138,25 @@ class OperationLog:
         else:
             self._missed += 1
 
-    async def _stand_by(self, is_ready: Callable[[], bool]) -> None:
-        """Look at no request until the reader is ready again."""
+    async def _pause_until(self, is_ready: Callable[[], bool]) -> None:
+        """Stop collecting requests until the reader is ready again, and count them as missed."""
         before = self._meter.settle()
         self._meter.untap(self._take)
         try:
             while not is_ready():  # noqa: ASYNC110  # nothing signals it
                 await asyncio.sleep(PAUSE_S)
         finally:
-            self._meter.tap(self._take, self._wanted.from_s)
+            self._meter.tap(self._take, self._filter.from_s)
         self._missed += self._meter.settle() - before
 
     async def _described(self, samples: list[RequestSample], *, weighted: bool) -> AsyncIterator[list[LoggedOperation]]:
-        paths, wanted = self._paths, self._wanted
-        pieces = [samples[at : at + _PIECE] for at in range(0, len(samples), _PIECE)]
+        paths, request_filter = self._paths, self._filter
+        pieces = [samples[start : start + _PIECE] for start in range(0, len(samples), _PIECE)]
         inodes: set[int] = set()
         for piece in pieces:
             for sample in piece:
                 paths.learn(sample)
-                if wanted.accepts(sample):
+                if request_filter.accepts(sample):
                     inodes.update((sample.ino, sample.target[0]) if sample.target else (sample.ino,))
             await asyncio.sleep(0)
         began_s = time.monotonic()
@@ -156,9 +166,11 @@ class OperationLog:
         for piece in pieces:
             operations = []
             for sample in piece:
-                paths.learn(sample)  # again, so that each request has the names of its time
-                if wanted.accepts(sample) and wanted.covers(one := _describe(sample, paths, offset_ns, weighted)):
-                    operations.append(one)
+                paths.learn(sample)  # learn the names again in order, so that each request shows its path at that time
+                if request_filter.accepts(sample):
+                    operation = _describe(sample, paths, offset_ns, weighted)
+                    if request_filter.covers(operation):
+                        operations.append(operation)
             if operations:
                 yield operations
             await asyncio.sleep(0)

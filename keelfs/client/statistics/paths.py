@@ -1,7 +1,7 @@
 """Finds the paths of inodes for `keelfs client profile` and `keelfs client log`.
 
 It uses only what the mount already knows: the requests that it has seen, and the directory cache. So it costs nothing while
-nobody asks, recalls no lease, and works while the servers are away. An inode without a known name is shown as `[inode N]`.
+unused, recalls no lease, and works while the servers are unreachable. An inode without a known name is shown as `[inode N]`.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 _NAMES_MAX: Final = 100_000
 _DEPTH_MAX: Final = 256  # names from different times can form a cycle
-_PIECE: Final = 2000  # directory entries between two turns of the event loop
+_PIECE: Final = 2000  # directory entries scanned per iteration of the event loop
 _UNKNOWN: Final = (0, b"")
 
 
 class InodePaths:
-    """The names that one reader has needed so far."""
+    """Resolves inodes to paths for one reader, and caches the names that it has needed."""
 
     def __init__(self, mountpoint: Path | str, root: int, dirs: DirCache) -> None:
         self._mountpoint = os.fsencode(mountpoint)
@@ -35,7 +35,7 @@ class InodePaths:
         self._places: Recent[int, tuple[int, bytes]] = Recent(_NAMES_MAX)  # inode -> parent, name
 
     def learn(self, sample: RequestSample) -> None:
-        """Note the name that a request has found or given."""
+        """Record the name that a request has looked up, created or renamed."""
         if sample.found and sample.name not in (b".", b".."):
             self._places.put(sample.found, (sample.ino, sample.name))
         elif sample.target is not None and not sample.errno:
@@ -44,37 +44,40 @@ class InodePaths:
                 self._places.put(item.ino, sample.target)
 
     async def search(self, inodes: Iterable[int]) -> None:
-        """Look for missing names of these inodes and their ancestors. This reads the whole directory cache, once per inode."""
+        """Find the missing names of these inodes and their ancestors.
+
+        This scans the whole directory cache, so each inode is searched for only once.
+        """
         tops = {self._walk(ino)[0] for ino in set(inodes)}
         missing = {ino for ino in tops if ino != self._root and self._places.get(ino) is None}
         if not missing:
             return
-        found: dict[int, tuple[int, bytes]] = {}
+        candidates: dict[int, tuple[int, bytes]] = {}
         entries = self._dirs.places()
         while piece := list(islice(entries, _PIECE)):
-            found.update({ino: (parent, name) for ino, parent, name, is_dir in piece if is_dir or ino in missing})
+            candidates.update({ino: (parent, name) for ino, parent, name, is_dir in piece if is_dir or ino in missing})
             await asyncio.sleep(0)
         for ino in missing:
             while ino and ino != self._root and self._places.get(ino) is None:
-                place = found.get(ino, _UNKNOWN)
+                place = candidates.get(ino, _UNKNOWN)
                 self._places.put(ino, place)
                 ino = place[0]
 
     async def find_anew(self, ino: int) -> str:
-        """Forget all names, and search for the path of one inode. For a caller that sees no renames."""
+        """Clear the cached names, and return the path of an inode. This is for callers that do not pass renames to `learn`."""
         self._places = Recent(_NAMES_MAX)
         await self.search([ino])
         return self.of(ino)
 
     def of(self, ino: int, name: bytes = b"") -> str:
-        """The path of an inode, or of a name in it."""
+        """Return the path of an inode, or of the entry `name` in that directory."""
         top, names = self._walk(ino)
         names.append(self._mountpoint if top == self._root else b"[inode %d]" % top)
         names.reverse()
         return os.fsdecode(b"/".join([*names, name] if name else names))
 
     def _walk(self, ino: int) -> tuple[int, list[bytes]]:
-        """The highest known ancestor, and the names up to it."""
+        """Return the highest known ancestor of an inode, and the names on the way to it, bottom up."""
         names: list[bytes] = []
         while ino != self._root and len(names) < _DEPTH_MAX:
             parent, name = self._places.get(ino) or _UNKNOWN

@@ -25,24 +25,30 @@ NOBODY: Final = Process(0, "")
 
 
 def read_process(thread: int) -> Process | None:
-    """A thread's process; None if the thread is gone. Reads only `status`: other files take locks that the thread may hold."""
+    """Return a thread's process, or None if the thread has exited.
+
+    Only `status` is read, because other files in /proc take locks that the thread may hold.
+    """
     try:
         fd = os.open(f"/proc/{thread}/status", os.O_RDONLY)
         try:
-            found = _STATUS.match(os.read(fd, 256))
+            match = _STATUS.match(os.read(fd, 256))
         finally:
             os.close(fd)
     except OSError:
         return None
-    return found and Process(int(found[2]), os.fsdecode(found[1]))
+    return match and Process(int(match[2]), os.fsdecode(match[1]))
 
 
 class ProcessCache:
-    """A cache, because reading /proc costs as much as a request. A young thread is read again sooner: it is likely to exec."""
+    """Caches the process of each thread, because reading /proc costs as much as a request.
+
+    The entry of a new thread expires sooner, because that thread is likely to exec.
+    """
 
     def __init__(self, read: Callable[[int], Process | None] = read_process) -> None:
         self._read = read
-        self._known: Recent[int, tuple[Process, float, float]] = Recent(_THREADS_MAX)  # first seen, trusted until
+        self._known: Recent[int, tuple[Process, float, float]] = Recent(_THREADS_MAX)  # process, first seen, expiry
 
     def of(self, thread: int, now_s: float) -> Process:
         if not thread:

@@ -61,8 +61,12 @@ class Statistics:
         report.mountpoint = _text(self.mountpoint)
         report.uptime_ms = round(1000 * (now_s - self._began_s))
         for counts, outcome in ((report.cache_hits, "hits"), (report.cache_misses, "misses")):
-            found = {"memory": data[f"memory_{outcome}"], "disk": data[f"cache_{outcome}"], "group": data[f"group_{outcome}"]}
-            counts.update({cache: count for cache, count in found.items() if count})
+            by_cache = {
+                "memory": data[f"memory_{outcome}"],
+                "disk": data[f"cache_{outcome}"],
+                "group": data[f"group_{outcome}"],
+            }
+            counts.update({cache: count for cache, count in by_cache.items() if count})
         report.store_retries, report.store_hedged = data["store_retries"], data["store_hedged"]
         report.cache_bytes = data["cache_bytes"]
         report.cache_disks_out, report.cache_disks_full = data["cache_disks_out"], data["cache_disks_full"]
@@ -84,17 +88,17 @@ class Statistics:
 
 
 def _add_set_aside(report: MountReport, set_aside: SetAsideList) -> None:
-    """The newest files, as far as the report has room."""
+    """Add the files that were most recently set aside to a report, as many as fit."""
     report.set_aside_files = set_aside.count
-    for one in reversed(set_aside.named):
-        report.set_aside.add(path=_text(one.path), place=_text(one.place))
+    for entry in reversed(set_aside.named):
+        report.set_aside.add(path=_text(entry.path), place=_text(entry.place))
         if report.ByteSize() > _REPORT_BYTES_MAX:
             del report.set_aside[-1]
             return
 
 
 def _text(name: str | Path) -> str:
-    """The end of a name as valid UTF-8, which a protobuf string must be."""
+    """Return the last _TEXT_MAX bytes of a name as valid UTF-8, which protobuf strings require."""
     return os.fsencode(name)[-_TEXT_MAX:].decode(errors="replace")
 
 

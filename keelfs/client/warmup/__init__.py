@@ -1,1 +1,1 @@
-"""Fills the disk cache before programs need it: on request (`keelfs warmup`), and from what readers do."""
+"""Fills the disk cache before programs need the data: on request (`keelfs warmup`), and by learning from their reads."""

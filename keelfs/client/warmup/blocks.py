@@ -1,4 +1,4 @@
-"""Finds the blocks of files that need not be open."""
+"""Finds the blocks of files without opening the files."""
 
 from __future__ import annotations
 
@@ -26,7 +26,11 @@ class WarmupBlock(NamedTuple):
 
 
 class Blocks:
-    """Finds the blocks of files. `files` may know small files' maps, and gets the others so that opens need not ask again."""
+    """Finds the blocks of files.
+
+    If `files` is given, the chunk maps of small files may come from its caches. Fetched maps are added to those caches, so that
+    opens need not fetch them again.
+    """
 
     def __init__(
         self, service: MetaSliceService, source: BlockSource, settings: DataSettings, files: FileSystem | None = None
@@ -39,57 +43,59 @@ class Blocks:
         self._codec = settings.codec
 
     async def of(self, ino: int, offset: int, length: int = CHUNK_BYTES) -> list[WarmupBlock]:
-        """The blocks of a range within one chunk, each once. Raises FsError."""
+        """Return the distinct blocks of a range within one chunk. Raises FsError."""
         chunk, pos = divmod(offset, CHUNK_BYTES)
         return self._blocks(await self._map(ino, chunk), ino, chunk, pos, length)
 
     async def in_bulk(self, ino: int, offset: int, length: int) -> list[WarmupBlock]:
-        """The blocks of a range, like `of`. In a snapshot, a small file's map may come from a listing, and be outdated."""
+        """Return the blocks of a range, like `of`. In a snapshot, a small file's map may come from a listing, and
+        be outdated.
+        """
         files = self._files
         if files is not None and not offset and files.cache.meta.attachment.snapshot:
             tick = files.cache.attrs.tick
             attr = files.cache.attrs.get(ino) or await files.attributes.ask_server(ino)
-            if (first := files.listings.first_read(attr, is_requested=True)) is not None:
-                files.cache.learn_map(attr, first, tick)
-                return self._blocks(first, ino, 0, 0, length)
+            if (first_map := files.listings.first_read(attr, is_requested=True)) is not None:
+                files.cache.learn_map(attr, first_map, tick)
+                return self._blocks(first_map, ino, 0, 0, length)
         return await self.of(ino, offset, length)
 
     def known(self, ino: int) -> list[WarmupBlock] | None:
-        """The blocks of a file's first chunk, if that takes no request."""
-        first = None if self._files is None else self._files.listings.known_map(ino)
-        return None if first is None else self._blocks(first, ino, 0, 0, CHUNK_BYTES)
+        """Return the blocks of a file's first chunk, or None if its map is not cached."""
+        first_map = None if self._files is None else self._files.listings.known_map(ino)
+        return None if first_map is None else self._blocks(first_map, ino, 0, 0, CHUNK_BYTES)
 
     async def listed(self, directory: int) -> list[DirItem] | None:
-        """The entries of a directory, if all are cached."""
+        """Return the entries of a directory, or None unless all of them are cached."""
         return None if self._files is None else await self._files.listings.cached_entries(directory)
 
     async def fetch_maps(self, directory: int) -> None:
-        """Make the small files of a directory `known`, as far as possible."""
+        """Prefetch the chunk maps of a directory's small files as far as possible, so that `known` finds them."""
         if self._files is not None:
             await self._files.listings.with_maps(directory)
 
-    def _blocks(self, known: ChunkMap, ino: int, chunk: int, pos: int, length: int) -> list[WarmupBlock]:
-        found: dict[BlockRef, WarmupBlock] = {}
-        for at, amount, extent, off in extent_ranges(known.extents, pos, length):
+    def _blocks(self, chunk_map: ChunkMap, ino: int, chunk: int, pos: int, length: int) -> list[WarmupBlock]:
+        blocks: dict[BlockRef, WarmupBlock] = {}
+        for range_pos, amount, extent, off in extent_ranges(chunk_map.extents, pos, length):
             if extent is None or extent.inline or extent.slice == ZEROS:
                 continue
             for number, start, count, size in block_ranges(extent.size, off, amount, self._block_bytes):
                 ref = BlockRef(extent.slice, number, size)
-                place = FilePosition(ino, chunk * CHUNK_BYTES + at + number * self._block_bytes + start - off)
-                if (before := found.get(ref)) is None:
-                    found[ref] = WarmupBlock(ref, self._objects.key(*ref), place, count)
+                place = FilePosition(ino, chunk * CHUNK_BYTES + range_pos + number * self._block_bytes + start - off)
+                if (existing := blocks.get(ref)) is None:
+                    blocks[ref] = WarmupBlock(ref, self._objects.key(*ref), place, count)
                 else:
-                    found[ref] = before._replace(length=before.length + count)
-        return list(found.values())
+                    blocks[ref] = existing._replace(length=existing.length + count)
+        return list(blocks.values())
 
     async def head(self, ino: int, length: int) -> bytes:
-        """At most `length` bytes from the start of a file. Raises FsError or ObjectMissing."""
-        known = await self._map(ino, 0)
-        _, amount, extent, off = next(extent_ranges(known.extents, 0, length))
+        """Read at most `length` bytes from the start of a file. Raises FsError or ObjectMissing."""
+        chunk_map = await self._map(ino, 0)
+        _, amount, extent, off = next(extent_ranges(chunk_map.extents, 0, length))
         if extent is None or extent.slice == ZEROS:
             return b""
         if extent.inline:
-            return (await self._codec.await_inline(known.inline.get(extent.slice, b"")))[off : off + amount]
+            return (await self._codec.await_inline(chunk_map.inline.get(extent.slice, b"")))[off : off + amount]
         number, start, count, size = next(block_ranges(extent.size, off, amount, self._block_bytes))
         ref = BlockRef(extent.slice, number, size)
         return b"".join(await self._source.read(ref, start, count, None, FilePosition(ino, 0)))
@@ -97,7 +103,7 @@ class Blocks:
     async def _map(self, ino: int, chunk: int) -> ChunkMap:
         tick = 0 if self._files is None else self._files.cache.attrs.tick
         attr, maps = await self._service.read(ino, chunk, 1)
-        found = maps.get(chunk, HOLE)
+        chunk_map = maps.get(chunk, HOLE)
         if self._files is not None and not chunk:
-            self._files.cache.learn_map(attr, found, tick)
-        return found
+            self._files.cache.learn_map(attr, chunk_map, tick)
+        return chunk_map

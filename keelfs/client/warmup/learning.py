@@ -1,4 +1,4 @@
-"""Passes the reads that miss the disk cache on to the prefetchers. `keelfs mount --no-prefetch` leaves it out."""
+"""Passes the reads that miss the disk cache on to the prefetchers. `keelfs mount --no-prefetch` disables this."""
 
 from __future__ import annotations
 

@@ -21,14 +21,14 @@ from keelfs.client.warmup.requests import DISK_OUT, NO_SPACE, NOT_IN_GROUP, RELA
 if TYPE_CHECKING:
     from keelfs.client.group.cache_group import CacheGroup
 
-#: Loads at a time: half of the threads that fetch, so that readers need not wait for a thread.
+#: The limit on concurrent loads. It is half the number of fetching threads, so that readers need not wait for a thread.
 _LOADS_MAX: Final = 16
 _LOADING_BYTES_MAX: Final = 64 << 20
 _FULL_S: Final = 60.0
 
 
 class Loader(abc.ABC):
-    """Loads blocks into a cache, which can hold about `capacity_bytes`. `is_shared`: other machines read it, too."""
+    """Loads blocks into a cache that holds about `capacity_bytes`. `is_shared` is true if other machines read the cache too."""
 
     is_shared = False
 
@@ -50,7 +50,7 @@ class Loader(abc.ABC):
     async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
         """Load a block, and return whether it had to be fetched."""
 
-    async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
+    async def _is_cached(self, block: WarmupBlock, *, is_requested: bool) -> bool:
         """Whether the block is known to need no load."""
         return False
 
@@ -60,11 +60,13 @@ class Loader(abc.ABC):
         return self._clock.time() >= self._full_until_s
 
     async def start(self, block: WarmupBlock, *, is_requested: bool = False) -> asyncio.Task[bool] | None:
-        """Wait for a turn, and begin to load a block. None: it is there. The task is shared, so do not cancel it. It returns
-        whether the block had to be fetched, or raises FsError or ObjectMissing. `is_requested`: a user has asked for it, so
-        it evicts what a prefetch would leave alone."""
+        """Wait for a free slot, and start to load a block. Return the task, or None if the block is already cached.
+
+        The task is shared, so do not cancel it. It returns whether the block had to be fetched, or raises FsError or
+        ObjectMissing. `is_requested` means that a user asked for the block, so it may evict blocks that a prefetch would not.
+        """
         ref = block.ref
-        if not await self._is_there(block, is_requested=is_requested) and ref not in self._loading:
+        if not await self._is_cached(block, is_requested=is_requested) and ref not in self._loading:
             await self._slots.acquire()
             if ref in self._loading:
                 self._slots.release()
@@ -76,7 +78,7 @@ class Loader(abc.ABC):
     async def close(self) -> None:
         await cancel_all(self._loading.values())
 
-    def _refused(self) -> None:
+    def _mark_full(self) -> None:
         self._full_until_s = self._clock.time() + _FULL_S
 
 
@@ -91,9 +93,9 @@ class DiskLoader(Loader):
         return self.cache.limit_bytes
 
     async def holds(self, block: WarmupBlock) -> bool:
-        return await self._is_there(block, is_requested=False)
+        return await self._is_cached(block, is_requested=False)
 
-    async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
+    async def _is_cached(self, block: WarmupBlock, *, is_requested: bool) -> bool:
         return bool(await self.cache.run(block.key, lambda disk: disk.holds(block.key, renew=is_requested)))
 
     async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
@@ -102,12 +104,12 @@ class DiskLoader(Loader):
                 return True
         except NoUrl as error:
             raise FsError(RELAYED, str(error)) from error
-        self._refused()
+        self._mark_full()
         raise FsError(NO_SPACE if self.cache.is_in_service else DISK_OUT, f"the disk cache cannot keep {block.key}")
 
 
 class GroupLoader(Loader):
-    """Loads blocks into the group. `own_bytes`: the size of this member's cache. The others are assumed to have as much."""
+    """Loads blocks into the cache group. Each member's cache is assumed to be as large as this member's, `own_bytes`."""
 
     is_shared = True
 
@@ -118,23 +120,26 @@ class GroupLoader(Loader):
 
     @property
     def capacity_bytes(self) -> int:
-        return self._own_bytes * sum(one.weight > 0 for one in self.group.membership.members.values())
+        return self._own_bytes * sum(member.weight > 0 for member in self.group.membership.members.values())
 
     async def holds(self, block: WarmupBlock) -> bool:
         return await self.group.holds(block.ref, block.place)
 
-    async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
-        if is_requested and block.ref in self._loading:  # that may be a prefetch, which its owner may refuse
+    async def _is_cached(self, block: WarmupBlock, *, is_requested: bool) -> bool:
+        if is_requested and block.ref in self._loading:  # the running load may be a prefetch, which the owner may refuse
             await asyncio.wait([self._loading[block.ref]])
         return False
 
     async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
-        """Have the owner load a block. It hears of a request even if it has the block, or the warm-up could evict it."""
+        """Make the block's owner load it.
+
+        A user's request is sent even if the owner has the block. Otherwise the rest of the warm-up could evict it.
+        """
         if (was_held := await self.holds(block)) and not is_requested:
             return False
         try:
             await self.group.warm(block.ref, block.place, is_requested=is_requested)
         except FsError as error:
-            self._refused()
+            self._mark_full()
             raise FsError(NOT_IN_GROUP, error.detail) from error
         return not was_held

@@ -23,7 +23,7 @@ from keelfs.client.warmup.pins import PINNED_SHARE
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.slices import CHUNK_BYTES
 
-#: How each format begins.
+#: The pattern of each format's first bytes.
 FORMATS: Final = {
     "safetensors": rb'.{4}\0{4}\{\s*"',
     "GGUF": rb"GGUF",
@@ -70,7 +70,7 @@ class ModelPrefetch:
                 reading.task = self._tasks.start(self._load(ino, size, reading))
 
     def is_over(self, ino: int) -> bool:
-        """Whether further misses of an open file change nothing."""
+        """Return whether the prefetch of an open file has finished, so that further misses have no effect."""
         reading = self._open.get(ino)
         return reading is not None and reading.task is not None and reading.task.done()
 
@@ -87,9 +87,10 @@ class ModelPrefetch:
         with contextlib.suppress(FsError, ObjectMissing):  # the reader gets its own error
             if not is_model(await self._blocks.head(ino, _HEAD_BYTES)):
                 return
-            done = bytearray(-(-size // CHUNK_BYTES))
-            while (chunk := done.find(0, reading.chunk)) >= 0 or (chunk := done.find(0)) >= 0:
-                done[chunk] = True
+            visited_chunks = bytearray(-(-size // CHUNK_BYTES))
+            # Take the next unvisited chunk from the reader's position on, wrapping around at the end of the file.
+            while (chunk := visited_chunks.find(0, reading.chunk)) >= 0 or (chunk := visited_chunks.find(0)) >= 0:
+                visited_chunks[chunk] = True
                 for block in await self._blocks.of(ino, chunk * CHUNK_BYTES):
                     if not reading.credit:
                         reading.earned.clear()

@@ -20,7 +20,7 @@ from keelfs.client.blocks.block_cache import CacheDisk
 from keelfs.client.warmup.requests import TOO_MANY_PINS
 from keelfs.objects.layout import payload_bytes
 
-#: Of a directory's limit. The rest stays for other data.
+#: The fraction of a cache directory's limit that may be pinned. The rest is left for other data.
 PINNED_SHARE: Final = 0.9
 _PIN_NAME: Final = re.compile(r"(\d{1,19})_(\d{1,19})_(\d{1,9})", re.ASCII)
 
@@ -31,19 +31,19 @@ class FileChunk(NamedTuple):
 
 
 class Pins:
-    """The pins of one volume on one disk. `root`: the inode that is mounted. Thread-safe."""
+    """The pins of one volume on one disk. `root` is the mount's root inode. Thread-safe."""
 
     def __init__(self, disk: CacheDisk, root: int) -> None:
         self._disk = disk
         self._root = root
         self._lock = threading.Lock()
-        self._bytes: int | None = None  # of all volumes; None: count them again
+        self._bytes: int | None = None  # the pinned bytes of all volumes, or None if they must be recounted
 
     def has(self, key: str, chunk: FileChunk) -> bool:
         return os.path.exists(self._path(key, chunk))
 
     def add(self, key: str, chunk: FileChunk) -> None:
-        """Pin a block, which need not be cached yet. TOO_MANY_PINS if that exceeds the share of pins."""
+        """Pin a block, which need not be cached yet. Raises OSError (TOO_MANY_PINS) if that would exceed PINNED_SHARE."""
         self._disk.reopen()
         with self._disk.health.holding(self._lock):
             if not os.path.isdir(directory := f"{self._disk.pins}/{key}"):
@@ -62,36 +62,36 @@ class Pins:
         directory = f"{self._disk.pins}/{key}"
         with self._disk.health.holding(self._lock), contextlib.suppress(FileNotFoundError):
             names = os.listdir(directory)
-            own = [name for name in names if name.endswith(f"_{chunk.ino}_{chunk.number}")]
-            for name in own:
+            chunk_pins = [name for name in names if name.endswith(f"_{chunk.ino}_{chunk.number}")]
+            for name in chunk_pins:
                 os.unlink(f"{directory}/{name}")
-            if len(own) < len(names):
+            if len(chunk_pins) < len(names):
                 return False
             os.rmdir(directory)
             self._bytes = None
         return True
 
     def by_chunk(self) -> dict[FileChunk, list[str]]:
-        """The pins of mounts with this root."""
+        """Return the keys of the blocks that mounts with this root have pinned, by chunk."""
         self._bytes = None
-        found: dict[FileChunk, list[str]] = {}
+        keys_by_chunk: dict[FileChunk, list[str]] = {}
         for directory, _ in self._pinned(self._disk.pins):
             with contextlib.suppress(FileNotFoundError):
-                for name in filter(None, map(_PIN_NAME.fullmatch, os.listdir(directory))):
-                    if int(name[1]) == self._root:
+                for match in filter(None, map(_PIN_NAME.fullmatch, os.listdir(directory))):
+                    if int(match[1]) == self._root:
                         key = directory.removeprefix(f"{self._disk.pins}/")
-                        found.setdefault(FileChunk(int(name[2]), int(name[3])), []).append(key)
-        return found
+                        keys_by_chunk.setdefault(FileChunk(int(match[2]), int(match[3])), []).append(key)
+        return keys_by_chunk
 
     def _path(self, key: str, chunk: FileChunk) -> str:
         return f"{self._disk.pins}/{key}/{self._root}_{chunk.ino}_{chunk.number}"
 
     def _pinned(self, top: str) -> Iterator[tuple[str, int]]:
-        """The directories of the pinned blocks below `top`, and the sizes of the blocks."""
-        for above, names, _ in os.walk(top):
-            sizes = {name: payload_bytes("/".join([*above.split("/")[-4:], name])) for name in names}
+        """Yield the directory and the size of each pinned block below `top`."""
+        for parent, names, _ in os.walk(top):
+            sizes = {name: payload_bytes("/".join([*parent.split("/")[-4:], name])) for name in names}
             for name, size in sizes.items():
                 self._disk.health.progress()
                 if size is not None:
-                    yield f"{above}/{name}", size
+                    yield f"{parent}/{name}", size
             names[:] = [name for name, size in sizes.items() if size is None]

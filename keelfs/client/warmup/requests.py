@@ -1,6 +1,6 @@
 """How a command asks a mount about its caches: it reads a virtual extended attribute of a file.
 
-    keel.cache.ACTION.OFFSET    acts on PIECE_BYTES of the file from OFFSET on. The value is a CachedBytes: numbers and blanks
+    keel.cache.ACTION.OFFSET    acts on PIECE_BYTES of the file from OFFSET on. The value is an encoded CachedBytes
 
 So the kernel checks that the caller may read the file, and it works through bind mounts, in containers and with both drivers
 (docs/internals/decisions/0066-cache-groups.md).
@@ -16,7 +16,8 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import FsError
 
 PREFIX: Final = b"keel.cache."
-#: A request goes on when its caller is killed, so it must be short. Divides a chunk.
+#: The bytes that one request covers, a divisor of the chunk size. A request continues after its caller is killed, so it must be
+#: short.
 PIECE_BYTES: Final = 8 << 20
 
 #: The errors that have a special meaning.
@@ -24,7 +25,7 @@ NO_CACHE: Final = errno.ENOTBLK
 NO_GROUP: Final = errno.ENXIO
 NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the block's owner has not kept it
 NO_SPACE: Final = errno.ENOSPC
-DISK_OUT: Final = errno.ENODEV  # it hangs or fails
+DISK_OUT: Final = errno.ENODEV  # the cache disk hangs or fails
 TOO_MANY_PINS: Final = errno.EDQUOT
 STORE_AWAY: Final = errno.EAGAIN
 RELAYED: Final = errno.EREMOTE  # the grant allows no presigned URL for the whole block
@@ -34,10 +35,10 @@ _NAME: Final = re.compile(re.escape(PREFIX) + rb"([a-z-]{1,20})\.(\d{1,17})")
 
 class CacheAction(enum.StrEnum):
     FETCH = "fetch"
-    PIN = "pin"  # and fetch
+    PIN = "pin"  # also fetches
     CHECK = "check"
     EVICT = "evict"
-    FINISH = "finish"  # of a whole file, after all its pieces are fetched
+    FINISH = "finish"  # sent once per file, after all its pieces are fetched
     GROUP_FETCH = "group-fetch"
     GROUP_CHECK = "group-check"
     GROUP_EVICT = "group-evict"
@@ -48,7 +49,7 @@ class CacheAction(enum.StrEnum):
 
 
 class CachedBytes(NamedTuple):
-    """Bytes of the file, within the piece. Holes and inline data need no cache, and do not count."""
+    """The result of an action, in bytes of the file's piece. Holes and inline data need no cache, and do not count."""
 
     stored: int = 0
     cached: int = 0  # after the action
@@ -72,8 +73,8 @@ def name_of(action: CacheAction, offset: int) -> bytes:
 
 
 def parse(name: bytes) -> tuple[CacheAction, int]:
-    """The action and the offset. Raises FsError: ENODATA."""
-    found = _NAME.fullmatch(name)
-    if found is None or found[1].decode() not in set(CacheAction) or int(found[2]) % PIECE_BYTES:
+    """Return the action and the offset in an attribute's name. Raises FsError (ENODATA) if the name is invalid."""
+    match = _NAME.fullmatch(name)
+    if match is None or match[1].decode() not in set(CacheAction) or int(match[2]) % PIECE_BYTES:
         raise FsError(errno.ENODATA)
-    return CacheAction(found[1].decode()), int(found[2])
+    return CacheAction(match[1].decode()), int(match[2])

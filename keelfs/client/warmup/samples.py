@@ -1,15 +1,16 @@
 """Loads the small files of a directory into the disk cache while programs read many of them.
 
-Each miss loads a window of the files that follow the missed one, in the order of their inodes. That is the order in which they
-were written, and so that of their packs. The window grows with the mount's misses. Only misses drive it, so it ends with the
-readers, and no file is loaded twice.
+Each miss loads a window of the files that follow the missed file in inode order. That is the order in which they were written,
+and so the order of their packs. The window grows with the mount's misses. Only misses trigger loads, so prefetching stops when
+the readers do, and no file is loaded twice.
 
-A reader in another order may be one of many ranks, and need only a small part of the files. So it gets windows only once its
-misses have cost a quarter of the directory's size, unless a cache group loads for all ranks together. It gets none after half
-of the cache's size, because a data set that is larger than the cache would push its own files out before they are read.
+A program that reads in another order may be one of many ranks, and need only a small part of the files. So it gets windows only
+once its misses have cost a quarter of the directory's size, unless a cache group loads for all ranks together. Its windows stop
+once half of the cache's size has been loaded, because a data set that is larger than the cache would evict its own files before
+they are read.
 
-Windows need the directory's whole listing. If that is not cached, the directory's misses pay for it, and it takes credit, which
-the files in windows earn back.
+Windows need the directory's whole listing. If that is not cached, the number of misses in the directory limits how many entries
+may be listed. Listing also spends credit, which the files in windows earn back.
 """
 
 from __future__ import annotations
@@ -47,15 +48,16 @@ _FORGET_S: Final = 600.0
 _FILES_PER_MISS: Final = 4
 _WINDOW_FILES_MAX: Final = 1024
 _WINDOW_BYTES_MAX: Final = 64 << 20
-_IN_ORDER: Final = 3  # misses in a row that show a reader who follows the order
-#: For a reader in any order, a mount loads at most this many times what the misses have cost.
-_TRUST: Final = 4
+_IN_ORDER: Final = 3  # this many sequential misses in a row indicate a sequential reader
+#: For a reader in random order, a mount loads at most this many times the bytes that the misses have cost.
+_AMPLIFICATION_MAX: Final = 4
 _LISTED_MAX: Final = 1 << 20  # files of one directory
-#: How many entries of a directory may be listed after how many reads. Each attempt starts over, so they are far apart.
+#: Maps the number of reads in a directory to the number of entries that may be listed. Each attempt starts over, so the steps
+#: are far apart.
 _LISTED_AT: Final = {MISSES_MIN: 512, 128: 16 << 10, 1024: 128 << 10, 8192: _LISTED_MAX}
 _ASCENDING_MIN: Final = 8  # like _IN_ORDER, before the directory is listed
 _UNUSED_MAX: Final = 2 * _LISTED_MAX  # listed entries
-_KNOWN_MAX: Final = 4 << 20  # files of all directories, 13 bytes each
+_SURVEYED_FILES_MAX: Final = 4 << 20  # files of all directories, 13 bytes each
 _DIRECTORIES_MAX: Final = 20_000
 _PACKS_MAX: Final = 8192
 _WAITING_MAX: Final = 256  # misses
@@ -65,7 +67,7 @@ _REGULAR: Final = stat.S_IFREG >> 12
 
 @dataclass(slots=True)
 class DirectorySamples:
-    """The samples of a directory, by ascending inode, and which of them are taken care of. Pure logic."""
+    """The small files of a directory, by ascending inode, and which of them have been prefetched. Pure logic."""
 
     inodes: array[int] = field(default_factory=lambda: array("Q"))
     sizes: array[int] = field(default_factory=lambda: array("I"))
@@ -76,57 +78,59 @@ class DirectorySamples:
     in_order: int = 0
 
     def window(self, ino: int, files: int, *, any_order: bool) -> list[int]:
-        """Record a miss. Returns those of the next `files` that are not loaded yet."""
+        """Record a miss of `ino`, and return the inodes among the next `files` files that are not loaded yet."""
         start = bisect_right(self.inodes, ino)
         self._note_order(start)
         if not any_order and self.in_order < _IN_ORDER:
             return []
-        found, size = [], 0
-        for at in range(start, min(start + files, len(self.inodes))):
-            size += self.sizes[at]
+        to_load, size = [], 0
+        for index in range(start, min(start + files, len(self.inodes))):
+            size += self.sizes[index]
             if size > _WINDOW_BYTES_MAX:
                 break
-            self.ahead = at + 1
-            if not self.done[at]:
-                self.done[at] = True
-                found.append(self.inodes[at])
-        return found
+            self.ahead = index + 1
+            if not self.done[index]:
+                self.done[index] = True
+                to_load.append(self.inodes[index])
+        return to_load
 
     def _note_order(self, start: int) -> None:
-        """Count the misses in a row that follow the order. Such a reader may miss only one file of each pack, and its threads
-        may overtake each other."""
+        """Count consecutive misses that follow the inode order.
+
+        Small jumps are tolerated, because a sequential reader may miss only one file of each pack, and its threads may overtake
+        each other.
+        """
         step = start - self.last
         is_near = abs(step) <= 2 or (abs(step) - 2) * self.total_bytes <= PACK_MAX * len(self.inodes)
         if is_near and step <= 0:
             return
         follows = is_near or (self.in_order >= _IN_ORDER and self.last <= start <= self.ahead + 2)
-        self.in_order, self.last = self.in_order + 1 if follows else 0, start
+        self.in_order = self.in_order + 1 if follows else 0
+        self.last = start
 
 
 @dataclass(slots=True)
 class _Misses:
     """The misses in one directory."""
 
-    last: int = 0  # inode
+    last: int = 0  # the inode of the last miss
     cost_bytes: int = 0
-    ascending: int = 0  # misses in a row
+    ascending: int = 0  # consecutive misses with ascending inodes
     reads: int = 0  # estimated, since the last complete listing
     tried: int = 0  # the limit of the last listing that was cut short
 
     def add(self, ino: int, size: int) -> None:
-        """Count a miss. A reader in order misses only one file of each pack, and has read those in between, too."""
+        """Count a miss. A sequential reader misses only one file of each pack, so the files in between count as read too."""
         self.ascending = self.ascending + 1 if ino > self.last else 0
         self.reads += min(ino - self.last, PACK_MAX // (size + 1) + 1) if self.ascending > _ASCENDING_MIN else 1
         self.cost_bytes += size + SEGMENT_BYTES  # a fetch from a pack is rounded to segments
         self.last = ino
 
     def take_listing(self) -> int:
-        """Return how many entries may be listed now. 0 if that many have been tried."""
-        tried, self.tried = (
-            self.tried,
-            max([entries for reads, entries in _LISTED_AT.items() if reads <= self.reads], default=0),
-        )
-        return self.tried if self.tried > tried else 0
+        """Return how many entries may be listed now, or 0 if a listing with that limit has been tried already."""
+        previous_limit = self.tried
+        self.tried = max([entries for reads, entries in _LISTED_AT.items() if reads <= self.reads], default=0)
+        return self.tried if self.tried > previous_limit else 0
 
 
 class SamplePrefetch:
@@ -140,7 +144,7 @@ class SamplePrefetch:
         self._inline_bytes = inline_bytes
         self._directories: Recent[int, _Misses] = Recent(_DIRECTORIES_MAX)
         self._surveys: OrderedDict[int, DirectorySamples] = OrderedDict()
-        self._known = 0
+        self._surveyed_files = 0
         self._credit = Credit(_UNUSED_MAX, _UNUSED_MAX)  # entries
         self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # many files share a pack
         self._waiting: deque[tuple[int, int, _Misses]] = deque(maxlen=_WAITING_MAX)  # directory, file
@@ -157,7 +161,7 @@ class SamplePrefetch:
             self._started.clear()
             self._directories.clear()
             self._credit.earn(_UNUSED_MAX)
-            self._known = self._loaded_bytes = 0
+            self._surveyed_files = self._loaded_bytes = 0
         misses = self._directories.get(directory) or _Misses()
         if (last := misses.last) == ino:
             return
@@ -184,21 +188,21 @@ class SamplePrefetch:
             if survey is None:
                 continue
             files = min(_FILES_PER_MISS * self._misses, _WINDOW_FILES_MAX)
-            is_earned = self._loader.is_shared or _TRUST * misses.cost_bytes >= survey.total_bytes
+            is_earned = self._loader.is_shared or _AMPLIFICATION_MAX * misses.cost_bytes >= survey.total_bytes
             window = survey.window(ino, files, any_order=is_earned and 2 * self._loaded_bytes < self._loader.capacity_bytes)
             if window:
-                self._credit.earn(_TRUST * len(window))
+                self._credit.earn(_AMPLIFICATION_MAX * len(window))
                 await self._blocks.fetch_maps(directory)
-            for at in range(0, len(window), _MAPS_AT_ONCE):
-                await self._load(window[at : at + _MAPS_AT_ONCE])
+            for start in range(0, len(window), _MAPS_AT_ONCE):
+                await self._load(window[start : start + _MAPS_AT_ONCE])
         self._waiting.clear()
 
     async def _load(self, inodes: list[int]) -> None:
         """Start to load the blocks of these files. Skip a file that is gone, or that the grant does not allow."""
-        known = {ino: self._blocks.known(ino) for ino in inodes}
-        asking = [self._blocks.of(ino, 0) for ino, blocks in known.items() if blocks is None]
-        maps = await asyncio.gather(*asking, asyncio.sleep(0), return_exceptions=True)
-        for block in (block for one in (*known.values(), *maps) if isinstance(one, list) for block in one):
+        cached = {ino: self._blocks.known(ino) for ino in inodes}
+        lookups = [self._blocks.of(ino, 0) for ino, blocks in cached.items() if blocks is None]
+        maps = await asyncio.gather(*lookups, asyncio.sleep(0), return_exceptions=True)
+        for block in (block for blocks in (*cached.values(), *maps) if isinstance(blocks, list) for block in blocks):
             if self._loader.has_capacity and not self._started.get(block.ref):
                 self._started.put(block.ref, True)
                 if await self._loader.start(block) is not None:
@@ -207,21 +211,23 @@ class SamplePrefetch:
     async def _survey(self, directory: int, misses: _Misses) -> DirectorySamples | None:
         if (sizes := await self._sizes(directory, misses.take_listing())) is None:
             return None
-        misses.reads = misses.tried = 0  # the survey may be evicted
-        found = sorted([(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX])
-        lengths = array("I", (size for _, size in found))
-        survey = DirectorySamples(array("Q", (ino for ino, _ in found)), lengths, bytearray(len(found)), sum(lengths))
-        while self._known + len(found) > _KNOWN_MAX or len(self._surveys) >= _DIRECTORIES_MAX:
-            self._known -= len(self._surveys.popitem(last=False)[1].inodes)
+        misses.reads = misses.tried = 0  # start over, in case the survey is evicted and must be repeated
+        samples = sorted([(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX])
+        lengths = array("I", (size for _, size in samples))
+        survey = DirectorySamples(array("Q", (ino for ino, _ in samples)), lengths, bytearray(len(samples)), sum(lengths))
+        while self._surveyed_files + len(samples) > _SURVEYED_FILES_MAX or len(self._surveys) >= _DIRECTORIES_MAX:
+            self._surveyed_files -= len(self._surveys.popitem(last=False)[1].inodes)
         self._surveys[directory] = survey
-        self._known += len(found)
+        self._surveyed_files += len(samples)
         return survey
 
     async def _sizes(self, directory: int, entries_max: int) -> list[tuple[int, int]] | None:
-        """The inodes and sizes of its regular files. None if that would take a listing of more than `entries_max`."""
+        """Return the inode and size of each regular file in a directory, or None if that needs a listing beyond
+        `entries_max`.
+        """
         if (items := await self._blocks.listed(directory)) is not None:
-            return [(one.ino, size_of(one.attr)) for one in items if one.type == _REGULAR and one.attr]
-        found: list[tuple[int, int]] = []
+            return [(entry.ino, size_of(entry.attr)) for entry in items if entry.type == _REGULAR and entry.attr]
+        sizes: list[tuple[int, int]] = []
         after = listed = 0
         with contextlib.suppress(FsError):
             while listed < _LISTED_MAX:
@@ -229,8 +235,10 @@ class SamplePrefetch:
                     return None
                 page = await self._meta.read(page_request(directory, after, min(entries_max, PAGE_ENTRIES)))
                 self._credit.spend(len(page.entries))
-                found += [(one.ino, size_of(parse(one.attr))) for one in page.entries if one.type == _REGULAR and one.attr]
+                sizes += [
+                    (entry.ino, size_of(parse(entry.attr))) for entry in page.entries if entry.type == _REGULAR and entry.attr
+                ]
                 if page.eof or not page.entries:
                     break
                 after, listed = page.entries[-1].cookie, listed + len(page.entries)
-        return found
+        return sizes

@@ -22,7 +22,7 @@ from keelfs.client.warmup.loaders import DiskLoader, GroupLoader
 from keelfs.client.warmup.requests import NO_CACHE, NO_GROUP, CacheAction, CachedBytes
 from keelfs.client.warmup.warmer import DiskWarmer, GroupWarmer
 
-#: They take cache from other users, so only root and the mount's own user may ask for them.
+#: These actions take cache space from other users, so only root and the mount's own user may request them.
 _PRIVILEGED: Final = frozenset((CacheAction.PIN, CacheAction.EVICT, CacheAction.GROUP_EVICT))
 
 
@@ -44,7 +44,8 @@ class _Requests:
             raise FsError(errno.EPERM)
         if (checking := self._attributes.access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
             await checking
-        answer, copies = await self._act(action, ino, offset), self._files.copies
+        answer = await self._act(action, ino, offset)
+        copies = self._files.copies
         if action is CacheAction.CHECK and not offset and copies is not None:
             answer = answer._replace(copies=int(copies.is_filled(ino)))
         return answer.encode()
@@ -74,9 +75,14 @@ class _Requests:
 async def warming(
     files: FileSystem, data: StoreDataPath, attributes: AttributeOperations, *, wants_cache: bool, learns: bool
 ) -> AsyncIterator[None]:
-    """Serve warm-ups and prefetch. `attributes` decides who may read a file. `wants_cache`: the cache's size is not 0."""
-    (service, source, cache, settings), clock = data.for_warming(), LoopClock()
-    blocks, answers = Blocks(service, source, settings, files), _Requests(files, attributes, wants_cache=wants_cache)
+    """Serve warm-up requests while the context is open, and prefetch if `learns` is set.
+
+    `attributes` checks whether a caller may read a file. `wants_cache` is true if the configured cache size is not 0.
+    """
+    service, source, cache, settings = data.for_warming()
+    clock = LoopClock()
+    blocks = Blocks(service, source, settings, files)
+    answers = _Requests(files, attributes, wants_cache=wants_cache)
     async with contextlib.AsyncExitStack() as stack:
         group_prefetch = None
         if data.group is not None:

@@ -35,20 +35,20 @@ class _Warmer(abc.ABC):
 
     async def act(self, action: CacheAction, ino: int, offset: int) -> CachedBytes:
         """Apply an action to the blocks of one piece of a file. Raises FsError."""
-        missed = ""
+        missing_key = ""
         while True:
             find = (
                 self._blocks.in_bulk
-                if action in (CacheAction.FETCH, CacheAction.GROUP_FETCH) and not missed
+                if action in (CacheAction.FETCH, CacheAction.GROUP_FETCH) and not missing_key
                 else self._blocks.of
             )
             blocks = await find(ino, offset, PIECE_BYTES)
             try:
                 return (await self._actions[action](blocks))._replace(stored=_bytes(blocks))
-            except ObjectMissing as missing:  # as for a reader: the file may have other blocks by now
-                if missing.key == missed:
+            except ObjectMissing as missing:  # retry as a reader would: the file may have other blocks by now
+                if missing.key == missing_key:
                     raise FsError(errno.EIO, str(missing)) from missing
-                missed = missing.key
+                missing_key = missing.key
             except FsError as error:
                 if isinstance(error.__cause__, ObjectStoreError) and error.__cause__.transient:
                     raise FsError(STORE_AWAY, error.detail) from error
@@ -57,18 +57,18 @@ class _Warmer(abc.ABC):
                 raise FsError(error.errno or errno.EIO, "cannot change the pins") from error
 
     async def _check(self, blocks: list[WarmupBlock]) -> CachedBytes:
-        return CachedBytes(cached=_bytes([one for one in blocks if await self._loader.holds(one)]))
+        return CachedBytes(cached=_bytes([block for block in blocks if await self._loader.holds(block)]))
 
     async def _fetch(self, blocks: list[WarmupBlock]) -> CachedBytes:
-        loads = {task: one for one in blocks if (task := await self._loader.start(one, is_requested=True)) is not None}
+        loads = {task: block for block in blocks if (task := await self._loader.start(block, is_requested=True)) is not None}
         await asyncio.gather(*map(asyncio.shield, loads))
-        return (await self._check(blocks))._replace(changed=_bytes([one for task, one in loads.items() if task.result()]))
+        return (await self._check(blocks))._replace(changed=_bytes([block for task, block in loads.items() if task.result()]))
 
     async def _evict(self, blocks: list[WarmupBlock]) -> CachedBytes:
         before = await self._check(blocks)
         await self._remove(blocks)
-        left = await self._check(blocks)
-        return left._replace(changed=max(before.cached - left.cached, 0))
+        after = await self._check(blocks)
+        return after._replace(changed=max(before.cached - after.cached, 0))
 
     @abc.abstractmethod
     async def _remove(self, blocks: list[WarmupBlock]) -> None: ...
@@ -87,12 +87,12 @@ class GroupWarmer(_Warmer):
         }
 
     async def _remove(self, blocks: list[WarmupBlock]) -> None:
-        for one in blocks:
-            await self._group.evict(one.ref, one.place)
+        for block in blocks:
+            await self._group.evict(block.ref, block.place)
 
 
 class DiskWarmer(_Warmer):
-    """Warms, pins, checks and evicts blocks in the mount's own cache. `root`: the inode that is mounted."""
+    """Warms, pins, checks and evicts blocks in the mount's own cache. `root` is the mount's root inode."""
 
     def __init__(self, blocks: Blocks, loader: DiskLoader, root: int) -> None:
         super().__init__(blocks, loader)
@@ -116,7 +116,7 @@ class DiskWarmer(_Warmer):
             self._sweeping.cancel()
 
     async def sweep(self) -> None:
-        """Remove the pins of blocks that were deleted, overwritten or compacted, and these blocks."""
+        """Unpin and evict the blocks whose data was deleted, overwritten or compacted."""
         if not self._sweeping.is_busy:
             self._sweeping.start(self._sweep())
         await self._sweeping.wait()
@@ -124,8 +124,9 @@ class DiskWarmer(_Warmer):
     async def _sweep(self) -> None:
         for disk in self._cache.disks:
             try:
-                for chunk, keys in (await self._cache.run_on(disk, lambda disk: self._pins[disk].by_chunk()) or {}).items():
-                    with contextlib.suppress(FsError):  # the pins stay while the answer is not certain
+                pinned = await self._cache.run_on(disk, lambda disk: self._pins[disk].by_chunk())
+                for chunk, keys in (pinned or {}).items():
+                    with contextlib.suppress(FsError):  # keep the pins if the chunk's blocks cannot be determined
                         for key in set(keys) - await self._keys_of(chunk):
                             await self._cache.run_on(disk, partial(self._release, key, chunk))
             except OSError as error:
@@ -133,17 +134,17 @@ class DiskWarmer(_Warmer):
 
     async def _keys_of(self, chunk: FileChunk) -> set[str]:
         with ignoring(errno.ENOENT):
-            return {one.key for one in await self._blocks.of(chunk.ino, chunk.number * CHUNK_BYTES)}
+            return {block.key for block in await self._blocks.of(chunk.ino, chunk.number * CHUNK_BYTES)}
         return set()
 
     async def _check(self, blocks: list[WarmupBlock]) -> CachedBytes:
-        pinned = _bytes([one for one in blocks if await self._cache.run(one.key, partial(self._is_pinned, one))])
+        pinned = _bytes([block for block in blocks if await self._cache.run(block.key, partial(self._is_pinned, block))])
         return (await super()._check(blocks))._replace(pinned=pinned, evictions=self._cache.evictions)
 
     async def _pin(self, blocks: list[WarmupBlock]) -> CachedBytes:
         async def pin() -> None:
-            for one in blocks:
-                if not await self._cache.run(one.key, partial(self._add_pin, one)):
+            for block in blocks:
+                if not await self._cache.run(block.key, partial(self._add_pin, block)):
                     raise FsError(DISK_OUT)
 
         try:
@@ -156,9 +157,9 @@ class DiskWarmer(_Warmer):
         return await self._fetch(blocks)
 
     async def _remove(self, blocks: list[WarmupBlock]) -> None:
-        """Remove blocks from all disks: a block goes to another disk while its own is out."""
-        for one in blocks:
-            release = partial(self._release, one.key, _chunk_of(one))
+        """Remove blocks from all disks, because a block is stored on another disk while its usual disk is out of service."""
+        for block in blocks:
+            release = partial(self._release, block.key, _chunk_of(block))
             if not any(await asyncio.gather(*(self._cache.run_on(disk, release) for disk in self._cache.disks))):
                 raise FsError(DISK_OUT)
 
@@ -178,7 +179,7 @@ class DiskWarmer(_Warmer):
 
 
 def _bytes(blocks: list[WarmupBlock]) -> int:
-    return sum(one.length for one in blocks)
+    return sum(block.length for block in blocks)
 
 
 def _chunk_of(block: WarmupBlock) -> FileChunk:

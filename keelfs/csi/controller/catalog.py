@@ -5,10 +5,10 @@
     .csi/snapshots/NAME               the entry of the snapshot NAME of a claim's directory
     .csi/snapshots/NAME/reader-NAME   an empty directory for each read-only claim that mounts the snapshot
 
-An entry is created before anything else, and removed after everything else. So a repeated call finds what a crash has left.
+An entry is created before anything else, and removed after everything else. So a retry finds the leftovers of a crash.
 
-A snapshot goes when its entry is marked as deleted and has no readers. A reader adds itself before it looks for the mark, and a
-deletion sets the mark before it looks for readers. So they need no lock, even in two controllers.
+A snapshot is removed once its entry is marked as deleted and has no readers. A reader registers before it checks the mark, and
+a deletion sets the mark before it checks for readers. So they need no lock, even in two controllers.
 """
 
 from __future__ import annotations
@@ -33,22 +33,25 @@ if TYPE_CHECKING:
     from keelfs.protos import meta_pb2 as pb
 
 DATA: Final = "data"
-#: On an entry: the inode of the claim's directory, once that has its owner, data and quota. After a restore from a
-#: backup, only MARK on that directory ties the two together, but a privileged pod can change it.
-#: It is 0 for a claim that has become a reader of its snapshot.
+#: An extended attribute of an entry: the inode of the claim's directory, set once the directory has its owner, data and quota.
+#: After a restore from a backup, only the directory's MARK links it to the entry, but a privileged pod can change MARK. The
+#: value is 0 for a claim that has become a reader of its snapshot.
 MADE: Final = b"trusted.keelfs.made"
-#: On the entry of a snapshot whose VolumeSnapshot is gone.
+#: An extended attribute of a snapshot's entry, set when its VolumeSnapshot has been deleted.
 DELETED: Final = b"trusted.keelfs.deleted"
 _READER: Final = "reader-"
 _RECORD: Final = b"trusted.keelfs.record"
 
 
 class CatalogRecord(BaseModel, frozen=True):
-    """What was asked for. It never changes. Unknown fields are ignored, so a later release can add some."""
+    """The immutable record of the request that created a volume or snapshot.
+
+    Unknown fields are ignored, so that a later release can add fields.
+    """
 
     name: str  # as the caller gave it
-    source: str = ""  # an ID
-    path: str = Field(min_length=1)  # of the data, below the directory of the class
+    source: str = ""  # the ID of the source volume or snapshot
+    path: str = Field(min_length=1)  # the path of the data, relative to the class's directory
     terms: str = ""  # a digest of the parameters that shape the directory
     skip_trash: bool = False  # deleting it bypasses the trash
     capacity: int = 0  # the quota that a snapshot's claim had
@@ -86,17 +89,17 @@ async def read(tree: ControllerTree, handle: CsiHandle) -> CatalogEntry | None:
 
 
 async def snapshot_of(tree: ControllerTree, entry: CatalogEntry) -> pb.SnapshotInfo | None:
-    """The snapshot that has the entry's data, if any."""
+    """Return the snapshot that contains the entry's data, if any."""
     directory, _, name = entry.path.rpartition(f"/{SNAPSHOTS}/")
     return await tree.snapshot(directory, name) if entry.is_in_snapshot else None
 
 
 async def data_of(tree: ControllerTree, entry: CatalogEntry) -> int:
-    """The inode of the entry's directory; 0 if its path leads to nothing, or to a directory that was not made for it."""
+    """Return the inode of the entry's directory, or 0 if the directory is missing or was not created for this entry."""
     if entry.is_in_snapshot:
         is_unfinished = entry.handle.kind is HandleKind.VOLUME and not await tree.xattr(entry.ino, MADE)
-        found = None if is_unfinished else await snapshot_of(tree, entry)
-        return found.root if found else 0
+        snapshot = None if is_unfinished else await snapshot_of(tree, entry)
+        return snapshot.root if snapshot else 0
     ino = await tree.find(entry.path)
     if not ino:
         return 0
@@ -105,13 +108,13 @@ async def data_of(tree: ControllerTree, entry: CatalogEntry) -> int:
 
 
 async def size_of(tree: ControllerTree, entry: CatalogEntry, ino: int) -> int:
-    """The bytes of the entry's data, which has this inode."""
-    found = await snapshot_of(tree, entry)
-    return found.size if found else (await tree.account(ino)).bytes_used
+    """Return the size in bytes of the entry's data. `ino` is the inode of its directory."""
+    snapshot = await snapshot_of(tree, entry)
+    return snapshot.size if snapshot else (await tree.account(ino)).bytes_used
 
 
 async def existing(tree: ControllerTree | None, handle: CsiHandle) -> tuple[CatalogEntry, int]:
-    """An entry and the inode of its data. Raises CsiError (NOT_FOUND)."""
+    """Return an entry and the inode of its data. Raises CsiError (NOT_FOUND) if either is missing."""
     entry = tree and await read(tree, handle)
     ino = await data_of(tree, entry) if tree and entry and not await tree.xattr(entry.ino, DELETED) else 0
     if not entry or not ino:
@@ -126,12 +129,15 @@ def not_found(text: str, kind: HandleKind) -> CsiError:
 
 
 @contextlib.asynccontextmanager
-async def entered(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) -> AsyncIterator[CatalogEntry]:
-    """The entry with this record, created if necessary. A caller does not repeat a refused call, so a refusal removes an
-    unfinished entry. Raises CsiError (ALREADY_EXISTS) if the name has another record."""
+async def ensure_entry(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) -> AsyncIterator[CatalogEntry]:
+    """Yield the entry with this record, and create it first if necessary.
+
+    If the call fails with any code but UNAVAILABLE, an unfinished entry is removed, because the caller will not retry. Raises
+    CsiError (ALREADY_EXISTS) if the name exists with a different record.
+    """
     entry = await read(tree, handle)
     if entry is not None and entry.record != record:
-        raise _taken(handle)
+        raise _name_conflict(handle)
     try:
         yield entry or await _create(tree, handle, record)
     except ClientError as error:
@@ -141,7 +147,7 @@ async def entered(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord
 
 
 async def add_reader(tree: ControllerTree, claim: CatalogEntry, snapshot: CsiHandle) -> None:
-    """Keep the snapshot until the claim is erased. Raises CsiError (NOT_FOUND)."""
+    """Register a claim as a reader, which keeps the snapshot until the claim is erased. Raises CsiError (NOT_FOUND)."""
     entry, _ = await existing(tree, snapshot)
     await tree.directory(entry.ino, _READER + claim.handle.name, 0o700)
     await existing(tree, snapshot)  # a deletion may have missed this reader
@@ -159,8 +165,8 @@ async def erase(tree: ControllerTree, handle: CsiHandle) -> None:
         await tree.set_xattr(entry.ino, DELETED, b"1", *GONE)  # another controller may be faster
         if await tree.first_names(entry.ino):
             return
-        if found := await snapshot_of(tree, entry):
-            await tree.delete_snapshot(found.number)
+        if snapshot := await snapshot_of(tree, entry):
+            await tree.delete_snapshot(snapshot.number)
     elif data := await data_of(tree, entry):
         await tree.remove(entry.path, data, skip_trash=entry.record.skip_trash)
     await _remove(tree, handle.entry, skip_trash=entry.record.skip_trash)
@@ -178,7 +184,7 @@ async def _remove(tree: ControllerTree, path: str, *, skip_trash: bool = True) -
 
 
 async def parents(tree: ControllerTree, path: str) -> int:
-    """Create the directories of a path; returns the last. Raises CsiError if that would be inside a claim."""
+    """Create all directories of a path, and return the inode of the last. Raises CsiError if the path is inside a claim."""
     ino = tree.root
     await _require_no_claim(tree, ino, path)
     for name in tree.names(path):
@@ -189,15 +195,15 @@ async def parents(tree: ControllerTree, path: str) -> int:
 
 async def _require_no_claim(tree: ControllerTree, ino: int, path: str) -> None:
     if await tree.xattr(ino, MARK):
-        why = f"/{path} lies in the directory of another claim; give each class its own directory"
-        raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+        message = f"/{path} lies in the directory of another claim; give each class its own directory"
+        raise CsiError(StatusCode.FAILED_PRECONDITION, message)
 
 
 async def _create(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) -> CatalogEntry:
     await tree.set_xattr(await parents(tree, handle.entry), _RECORD, record.model_dump_json().encode(), once=True)
     entry = await read(tree, handle)  # another controller may have been faster
     if entry is None or entry.record != record:
-        raise _taken(handle)
+        raise _name_conflict(handle)
     return entry
 
 
@@ -209,5 +215,5 @@ async def _undo(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) 
         await _remove(tree, handle.entry)
 
 
-def _taken(handle: CsiHandle) -> CsiError:
+def _name_conflict(handle: CsiHandle) -> CsiError:
     return CsiError(StatusCode.ALREADY_EXISTS, f"{handle} exists with another source or other parameters; use another name")

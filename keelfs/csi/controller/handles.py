@@ -1,4 +1,4 @@
-"""The IDs of volumes and snapshots. A call to delete one gets only the ID and a Secret, so the ID says where the record is.
+"""The IDs of volumes and snapshots. A delete call gets only the ID and a Secret, so the ID must locate the record.
 
 VOLUME[/DIRECTORY]:NAME     a claim's volume
 VOLUME[/DIRECTORY]@NAME     a snapshot
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 #: The controller's own directory, in the directory of each class.
 CATALOG: Final = ".csi"
 
-_BYTES_MAX: Final = 128  # of a name and of an ID, by the specification
-_OWN: Final = "csi-"
-_NAME: Final = r"[a-z0-9][a-z0-9-]{0,58}"  # with _OWN, a valid name for a KeelFS volume
+_BYTES_MAX: Final = 128  # the CSI specification's limit for names and IDs
+_OWN_VOLUME_PREFIX: Final = "csi-"
+_NAME: Final = r"[a-z0-9][a-z0-9-]{0,58}"  # with _OWN_VOLUME_PREFIX, a valid name for a KeelFS volume
 _FORM: Final = re.compile(rf"([A-Za-z0-9][A-Za-z0-9._-]{{0,62}})((?:/[^/]+)*)([:@])({_NAME})")
 
 
@@ -35,24 +35,26 @@ class HandleKind(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class CsiHandle:
-    volume: str  # of KeelFS
-    directory: str  # of the class
+    volume: str  # the KeelFS volume
+    directory: str  # the directory of the StorageClass
     kind: HandleKind
     name: str
 
     @classmethod
     def parse(cls, text: str, kind: HandleKind) -> Self | None:
         """Parse an ID; None if the controller has never issued it, as for a static volume."""
-        found = _FORM.fullmatch(text) if _fits(text) and text.isprintable() else None
-        if found is None or found[3] != kind or {".", ".."} & set(found[2].split("/")):
+        match = _FORM.fullmatch(text) if _fits(text) and text.isprintable() else None
+        if match is None or match[3] != kind or {".", ".."} & set(match[2].split("/")):
             return None
-        return cls(found[1], found[2].lstrip("/"), kind, found[4])
+        return cls(match[1], match[2].lstrip("/"), kind, match[4])
 
     @staticmethod
     def of_volume(name: str, parameters: ClassParameters) -> CsiHandle:
         """The handle of a new volume with this name. Raises CsiError."""
         plain = _plain(name)
-        return _checked(CsiHandle(parameters.volume or _OWN + plain, parameters.directory, HandleKind.VOLUME, plain))
+        return _checked(
+            CsiHandle(parameters.volume or _OWN_VOLUME_PREFIX + plain, parameters.directory, HandleKind.VOLUME, plain)
+        )
 
     def snapshot(self, name: str) -> CsiHandle:
         """The handle of a snapshot of this volume. Raises CsiError."""
@@ -63,7 +65,7 @@ class CsiHandle:
 
     @property
     def has_own_volume(self) -> bool:
-        return self.volume == _OWN + self.name
+        return self.volume == _OWN_VOLUME_PREFIX + self.name
 
     @property
     def entry(self) -> str:
@@ -77,8 +79,8 @@ def joined(*parts: str) -> str:
 
 def _checked(handle: CsiHandle) -> CsiHandle:
     if not _fits(str(handle)):
-        why = f"the ID {handle} would be longer than {_BYTES_MAX} bytes; use a class with a shorter directory"
-        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+        message = f"the ID {handle} would be longer than {_BYTES_MAX} bytes; use a class with a shorter directory"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, message)
     return handle
 
 
@@ -87,7 +89,10 @@ def _fits(text: str) -> bool:
 
 
 def _plain(name: str) -> str:
-    """A name for a handle: Kubernetes' names unchanged, and others hashed. The specification allows almost any text."""
+    """Return a name that is valid in a handle.
+
+    The CSI specification allows almost any text. Names that Kubernetes generates are kept, and all others are hashed.
+    """
     if not _fits(name):
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"a name has at most {_BYTES_MAX} bytes")
     return name if re.fullmatch(_NAME, name) else hashlib.sha256(name.encode()).hexdigest()[:40]

@@ -1,7 +1,7 @@
-"""Tells the owner of a claim when its directory is almost full or has disappeared, even if no pod uses it.
+"""Notifies the owner of a claim when its directory is almost full or has disappeared, even if no pod uses it.
 
 The standard health monitor cannot do this, because its calls carry no Secret. One list of quotas for each Secret and KeelFS
-volume covers all its claims. Every replica checks: only the one that changes a claim's condition sends the event.
+volume covers all its claims. All replicas check, but only the replica that changes a claim's condition sends the event.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _log = get_logger(__name__)
 
 
 class _Source(NamedTuple):
-    """Where a list of quotas comes from."""
+    """The Secret and the KeelFS volume with which one list of quotas is fetched."""
 
     secret_name: str
     secret_namespace: str
@@ -49,14 +49,14 @@ async def check_every(api: Api, interval_s: float) -> None:
 
 
 async def check(api: Api) -> None:
-    """Check all provisioned claims. Raises ClientError if Kubernetes does not list them."""
+    """Check all provisioned claims. Raises ClientError if they cannot be listed."""
     problems: dict[str, tuple[str, str]] = {}
     for source, paths in (await _paths(api)).items():
         try:
             quotas = await _quotas(api, source)
         except ClientError as error:
             _log.warning("cannot check the claims", volume=source.volume, why=str(error))
-        except Exception:  # one odd Secret or server must not stop the controller
+        except Exception:  # one faulty Secret or server must not stop the controller
             _log.exception("cannot check the claims", volume=source.volume)
         else:
             problems |= {name: problem(path, quotas.get(path)) for name, path in paths.items()}
@@ -71,45 +71,49 @@ async def check(api: Api) -> None:
 
 
 def problem(path: str, quota: admin_pb2.Quota | None) -> tuple[str, str]:
-    """A reason and a message; both are empty if the claim is healthy."""
+    """Return the reason and the message for a claim's condition. Both are empty if the claim is healthy."""
     if quota is None:
         return "VolumeMissing", f"{path} was moved or removed, or has lost its quota; ask an administrator to restore it"
-    for used, most, text in (
+    for used, limit, limit_text in (
         (quota.bytes_used, quota.limits.bytes, size_text(quota.limits.bytes)),
         (quota.files + quota.dirs, quota.limits.inodes, f"{quota.limits.inodes} inodes"),
     ):
-        if 0 < NEARLY_FULL * most <= used:
-            return "VolumeNearlyFull", f"{NEARLY_FULL:.0%} of {text} is used; delete files, or request more storage"
+        if 0 < NEARLY_FULL * limit <= used:
+            return "VolumeNearlyFull", f"{NEARLY_FULL:.0%} of {limit_text} is used; delete files, or request more storage"
     return "", ""
 
 
 async def _paths(api: Api) -> dict[_Source, dict[str, str]]:
-    """The path of each provisioned PersistentVolume that has a quota, by its name."""
-    found: dict[_Source, dict[str, str]] = defaultdict(dict)
+    """Return the paths of the provisioned PersistentVolumes that have a quota, by source and PersistentVolume name."""
+    paths: dict[_Source, dict[str, str]] = defaultdict(dict)
     async for page in api.pages(PERSISTENT_VOLUME):
         for volume in page.items:
-            notes, csi = volume["metadata"].get("annotations", {}), volume["spec"].get("csi", {})
-            place = csi.get("volumeAttributes", {})
-            source = _Source(notes.get(f"{_SECRET}name", ""), notes.get(f"{_SECRET}namespace", ""), place.get("volume", ""))
-            if csi.get("driver") == DRIVER and all(source) and place.get("path") and not in_snapshot(place["path"]):
-                found[source][volume["metadata"]["name"]] = f"/{place['path']}"
-    return found
+            volume_annotations, csi = volume["metadata"].get("annotations", {}), volume["spec"].get("csi", {})
+            attributes = csi.get("volumeAttributes", {})
+            source = _Source(
+                volume_annotations.get(f"{_SECRET}name", ""),
+                volume_annotations.get(f"{_SECRET}namespace", ""),
+                attributes.get("volume", ""),
+            )
+            if csi.get("driver") == DRIVER and all(source) and attributes.get("path") and not in_snapshot(attributes["path"]):
+                paths[source][volume["metadata"]["name"]] = f"/{attributes['path']}"
+    return paths
 
 
 async def _quotas(api: Api, source: _Source) -> dict[str, admin_pb2.Quota]:
     """The quotas of a volume, by path."""
-    found = await api.get(SECRET, source.secret_name, source.secret_namespace)
-    with admin_of(secret.Secret.parse(secret.values(found) if found else {})) as admin:
+    secret_object = await api.get(SECRET, source.secret_name, source.secret_namespace)
+    with admin_of(secret.Secret.parse(secret.values(secret_object) if secret_object else {})) as admin:
         return await asyncio.to_thread(
-            lambda: {os.fsdecode(text_names.read(one, "path")): one for one in admin.quotas(source.volume)}
+            lambda: {os.fsdecode(text_names.read(quota, "path")): quota for quota in admin.quotas(source.volume)}
         )
 
 
 async def _report(api: Api, claim: Json, reason: str, message: str) -> None:
     """Set the claim's condition, or remove it if `reason` is empty."""
     metadata, message = claim["metadata"], message[:_MESSAGE_MAX]
-    known: Json = next((one for one in claim["status"].get("conditions", ()) if one["type"] == PROBLEM), {})
-    if (known.get("reason", ""), known.get("message", "")) == (reason, message):
+    current: Json = next((existing for existing in claim["status"].get("conditions", ()) if existing["type"] == PROBLEM), {})
+    if (current.get("reason", ""), current.get("message", "")) == (reason, message):
         return
     condition = {"status": "True", "reason": reason, "message": message, "lastTransitionTime": timestamp(time.time())}
     changes = {
@@ -117,5 +121,5 @@ async def _report(api: Api, claim: Json, reason: str, message: str) -> None:
         "status": {"conditions": [{"type": PROBLEM, **(condition if reason else {"$patch": "delete"})}]},
     }
     await api.patch(CLAIM, metadata["name"], metadata["namespace"], changes, status=True, strategic=True)
-    if reason and reason != known.get("reason"):
+    if reason and reason != current.get("reason"):
         await api.event(claim, reason, message, warning=True)

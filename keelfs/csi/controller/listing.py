@@ -25,38 +25,41 @@ if TYPE_CHECKING:
     from keelfs.csi.secret import Secret
     from keelfs.protos import csi_pb2 as csi
 
-#: Of the directory entries that one search reads below a grant's directory.
+#: The maximum number of directory entries that one search reads below a grant's directory.
 ENTRIES_MAX: Final = 10_000
 
 
-async def one(secret: Secret, handle: CsiHandle) -> list[csi.Snapshot]:
-    """A list with this snapshot; empty if it does not exist. Raises ClientError."""
+async def list_one(secret: Secret, handle: CsiHandle) -> list[csi.Snapshot]:
+    """Return a list with only this snapshot, or an empty list if it does not exist. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         return await _existing(tree, [handle]) if tree else []
 
 
-async def every(secret: Secret) -> list[csi.Snapshot]:
-    """All snapshots that the Secret can reach, in the order of their IDs. Raises ClientError."""
+async def list_all(secret: Secret) -> list[csi.Snapshot]:
+    """Return all snapshots that the Secret can access, sorted by ID. Raises ClientError."""
     with admin_of(secret) as admin:
         tops = await asyncio.to_thread(_granted, admin)
-    found: dict[str, csi.Snapshot] = {}
+    by_id: dict[str, csi.Snapshot] = {}
     for volume, top in tops:
         async with opened(secret, volume, top) as tree:
             if tree is not None:
-                found |= {each.snapshot_id: each for each in await _existing(tree, await _search(tree))}
-    return [found[key] for key in sorted(found)]
+                by_id |= {snapshot.snapshot_id: snapshot for snapshot in await _existing(tree, await _search(tree))}
+    return [by_id[key] for key in sorted(by_id)]
 
 
 def _granted(admin: AdminClient) -> set[tuple[str, str]]:
-    """The volumes and directories that the caller may mount. Without any grant, the servers refuse and say why."""
+    """Return the (volume, directory) pairs that the caller may mount.
+
+    If the caller has no grant, the volumes are requested anyway, so that the servers' refusal explains the problem.
+    """
     grants = [grant.decode(text) for text in admin.own_grants()]
-    if not grants or any(own.role is grant.Role.ADMIN or own.volume == grant.ALL_VOLUMES for own in grants):
+    if not grants or any(own_grant.role is grant.Role.ADMIN or own_grant.volume == grant.ALL_VOLUMES for own_grant in grants):
         return {(volume.name, "") for volume in admin.volumes()}
-    return {(own.volume, os.fsdecode(own.path)) for own in grants if own.role is grant.Role.MOUNT}
+    return {(own_grant.volume, os.fsdecode(own_grant.path)) for own_grant in grants if own_grant.role is grant.Role.MOUNT}
 
 
 async def _search(tree: ControllerTree) -> list[CsiHandle]:
-    """The entries of all catalogs outside the claims and the trash."""
+    """Return the snapshot handles of all catalogs in the tree. Claims and the trash are not searched."""
     handles, directories, count = [], [(tree.top, tree.root)], 0
     for path, ino in directories:
         if await tree.xattr(ino, MARK):
@@ -64,8 +67,10 @@ async def _search(tree: ControllerTree) -> list[CsiHandle]:
         directory, is_catalog, _ = f"/{path}/".partition(f"/{CATALOG}/snapshots/")
         async for name, child in tree.entries(ino):
             if (count := count + 1) > ENTRIES_MAX:
-                why = f"volume {tree.volume} has more than {ENTRIES_MAX} entries outside its claims; ask for one snapshot_id"
-                raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+                message = (
+                    f"volume {tree.volume} has more than {ENTRIES_MAX} entries outside its claims; ask for one snapshot_id"
+                )
+                raise CsiError(StatusCode.FAILED_PRECONDITION, message)
             if is_catalog:
                 handles.append(CsiHandle.parse(f"{tree.volume}{directory}{HandleKind.SNAPSHOT}{name}", HandleKind.SNAPSHOT))
             elif child and joined(path, name) != os.fsdecode(trash.NAME):
@@ -74,11 +79,11 @@ async def _search(tree: ControllerTree) -> list[CsiHandle]:
 
 
 async def _existing(tree: ControllerTree, handles: list[CsiHandle]) -> list[csi.Snapshot]:
-    found = []
+    descriptions = []
     for handle in handles:
         try:
-            found.append(await snapshots.described(tree, handle))
+            descriptions.append(await snapshots.describe(tree, handle))
         except CsiError as error:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
-    return found
+    return descriptions

@@ -1,6 +1,6 @@
-"""A KeelFS volume for each claim. It contains a catalog and the claim's directory, so volumes.py does everything else.
+"""Claims that have a dedicated KeelFS volume. The volume holds a catalog and the claim's directory, which volumes.py manages.
 
-The volume is the claim's own if its catalog has the claim's entry, or if it is still blank.
+A volume belongs to a claim if its catalog has the claim's entry, or if the volume is still empty.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 
-async def create(secret: Secret, wanted: volumes.VolumeRequest) -> volumes.Created:
+async def create(secret: Secret, request: volumes.VolumeRequest) -> volumes.Created:
     """Create a claim with a KeelFS volume of its own. Raises ClientError."""
-    handle = wanted.handle
+    handle = request.handle
     if not await _is_own(secret, handle):
         raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {handle.volume} exists, and was not created for this claim")
-    await _in_thread(secret, lambda admin: _format(admin, secret, wanted))
-    return await volumes.create(secret, wanted)
+    await _in_thread(secret, lambda admin: _format(admin, secret, request))
+    return await volumes.create(secret, request)
 
 
 async def delete(secret: Secret, handle: CsiHandle) -> None:
-    """Destroy the volume and its objects. A missing one is no error. Raises ClientError."""
+    """Destroy the volume and its objects. A missing volume is not an error. Raises ClientError."""
     if await _is_own(secret, handle):
         await _in_thread(secret, lambda admin: _destroy(admin, secret, handle.volume))
 
@@ -63,24 +63,24 @@ async def _in_thread(secret: Secret, work: Callable[[AdminClient], None]) -> Non
         try:
             await asyncio.to_thread(work, admin)
         except ObjectStoreError as error:
-            why = f"the object store does not work: {error}; check the class's store and the bucket's keys in the Secret"
-            raise CsiError(StatusCode.UNAVAILABLE, why) from error
+            message = f"the object store does not work: {error}; check the class's store and the bucket's keys in the Secret"
+            raise CsiError(StatusCode.UNAVAILABLE, message) from error
 
 
-def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -> None:
-    name, given = wanted.handle.volume, wanted.parameters
+def _format(admin: AdminClient, secret: Secret, request: volumes.VolumeRequest) -> None:
+    name, parameters = request.handle.volume, request.parameters
     volume = find_volume(admin, name)
-    if volume is not None and VolumeSettings.parse(volume.settings_json).store_url != given.store:
+    if volume is not None and VolumeSettings.parse(volume.settings_json).store_url != parameters.store:
         raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {name} exists with another store; use another name")
-    with closing(open_store(given.store, keys=secret.store_variables)) as store:
+    with closing(open_store(parameters.store, keys=secret.store_variables)) as store:
         if volume is None:
             store.probe()
             mirror_store.require_none(store)
             if next(iter(store.list(f"{name}/")), None) is not None:
-                why = f"the store holds objects below {name}/, of another cluster; give each cluster its own prefix"
-                raise CsiError(StatusCode.FAILED_PRECONDITION, why)
-            policies.require(given.store, [name], lambda text: _log.warning(text, volume=name), secret.store_variables)
-            settings: dict[str, object] = {"store": given.store, "data_access": given.data_access}
+                message = f"the store holds objects below {name}/, of another cluster; give each cluster its own prefix"
+                raise CsiError(StatusCode.FAILED_PRECONDITION, message)
+            policies.require(parameters.store, [name], lambda text: _log.warning(text, volume=name), secret.store_variables)
+            settings: dict[str, object] = {"store": parameters.store, "data_access": parameters.data_access}
             if secret.volume_keys:
                 settings["encryption"] = Encryption.new(secret.volume_keys[0]).describe()
             volume = admin.create_volume(name, json.dumps(settings), uid=0, gid=0, mode=0o755)
@@ -88,8 +88,11 @@ def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -
 
 
 def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
-    """Destroy a volume: its backups, then its objects, then its record. A listed backup must be complete, and only the record
-    would tell a repeated call where the objects are."""
+    """Destroy a volume: first its backups, then its objects, then its record.
+
+    The backups go first because a listed backup must be complete. The record goes last because a retry needs it to find the
+    objects.
+    """
     if (volume := find_volume(admin, name)) is None:
         return
     try:

@@ -15,14 +15,17 @@ from keelfs.csi.controller.service import Controller
 from keelfs.csi.serving import serving, until_stopped
 from keelfs.protos import csi_pb2_grpc
 
-#: Threads only wait for servers and stores. With the default of a few, some slow deletions would hold up every other call.
+#: The threads only wait for servers and stores. With the small default pool, a few slow deletions would block all other calls.
 _THREADS: Final = 256
 
 _log = get_logger(__name__)
 
 
 async def run(path: Path, *, topology: bool, check_s: float, metrics: str) -> None:
-    """Serve until SIGTERM or SIGINT. `check_s`: between two checks of the claims; 0 = none. Raises ClientError."""
+    """Serve until SIGTERM or SIGINT. Raises ClientError.
+
+    `check_s` is the interval between health checks of the claims; 0 disables them.
+    """
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_THREADS))
     async with contextlib.AsyncExitStack() as stack:
         service, add = Controller(), csi_pb2_grpc.add_ControllerServicer_to_server

@@ -32,7 +32,7 @@ _CAPABILITIES: Final = (
 _OWN_VOLUME: Final = (
     "a claim with a volume of its own has no snapshots and clones; use a class with `volume`, or copy the files"
 )
-#: The snapshotter takes the Secret of these two calls from other places than that of CreateSnapshot.
+#: Advice for a missing Secret. The snapshotter does not use the Secret of CreateSnapshot for DeleteSnapshot and ListSnapshots.
 _DELETION_SECRET: Final = (
     "give the VolumeSnapshotContent the annotations snapshot.storage.kubernetes.io/deletion-secret-name and "
     "snapshot.storage.kubernetes.io/deletion-secret-namespace"
@@ -44,7 +44,7 @@ _LIST_SECRET: Final = (
 
 
 class Controller(csi_pb2_grpc.ControllerServicer):
-    """The CSI controller service. Every call raises ClientError."""
+    """The CSI controller service. Every call may raise ClientError."""
 
     def __init__(self) -> None:
         self._operations = OneAtATime()
@@ -54,34 +54,42 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         await self._operations.close()
 
     async def _run(self, handle: CsiHandle, secret: Secret, operation: Callable[[], Awaitable[T]], namespace: str = "") -> T:
-        """Run an operation in its tenant's share: that of its namespace if it creates something, else of its directory."""
+        """Run an operation within its tenant's share.
+
+        The tenant is the namespace for operations that create something, and the class's directory for all others.
+        """
         tenant = secret.servers, namespace or (handle.volume, handle.directory)
         return await self._operations.run(str(handle), lambda: self._shares.run(tenant, operation))
 
     async def ControllerGetCapabilities(
         self, request: csi.ControllerGetCapabilitiesRequest, context: object
     ) -> csi.ControllerGetCapabilitiesResponse:
-        offered = [csi.ControllerServiceCapability(rpc=_RPC(type=one)) for one in _CAPABILITIES]
-        return csi.ControllerGetCapabilitiesResponse(capabilities=offered)
+        capabilities = [csi.ControllerServiceCapability(rpc=_RPC(type=capability)) for capability in _CAPABILITIES]
+        return csi.ControllerGetCapabilitiesResponse(capabilities=capabilities)
 
     async def CreateVolume(self, request: csi.CreateVolumeRequest, context: object) -> csi.CreateVolumeResponse:
-        wanted, secret = _volume_request(request), Secret.parse(request.secrets)
-        handle, given = wanted.handle, wanted.parameters
-        made = csi.Volume(volume_id=str(handle), accessible_topology=_topology(given, request.accessibility_requirements))
-        create = own_volumes.create if given.store else volumes.create
+        volume_request, secret = _volume_request(request), Secret.parse(request.secrets)
+        handle, parameters = volume_request.handle, volume_request.parameters
+        volume = csi.Volume(
+            volume_id=str(handle), accessible_topology=_topology(parameters, request.accessibility_requirements)
+        )
+        create = own_volumes.create if parameters.store else volumes.create
         namespace = request.parameters.get(names.CLAIM_NAMESPACE, "")
-        path, made.capacity_bytes = await self._run(handle, secret, lambda: create(secret, wanted), namespace)
-        made.volume_context.update(given.mount_attributes(), volume=handle.volume, path=joined(handle.directory, path))
-        others = {key: request.parameters.get(key) for key in (names.CLAIM_NAME, names.CLAIM_NAMESPACE)}
-        made.volume_context.update({key: value for key, value in (others | {"directory": handle.directory}).items() if value})
-        if wanted.source is not None:
-            made.content_source.CopyFrom(request.volume_content_source)
-        return csi.CreateVolumeResponse(volume=made)
+        path, volume.capacity_bytes = await self._run(handle, secret, lambda: create(secret, volume_request), namespace)
+        volume.volume_context.update(parameters.mount_attributes(), volume=handle.volume, path=joined(handle.directory, path))
+        claim_metadata = {key: request.parameters.get(key) for key in (names.CLAIM_NAME, names.CLAIM_NAMESPACE)}
+        volume.volume_context.update(
+            {key: value for key, value in (claim_metadata | {"directory": handle.directory}).items() if value}
+        )
+        if volume_request.source is not None:
+            volume.content_source.CopyFrom(request.volume_content_source)
+        return csi.CreateVolumeResponse(volume=volume)
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: object) -> csi.DeleteVolumeResponse:
         require(request, "volume_id")
         if handle := CsiHandle.parse(request.volume_id, HandleKind.VOLUME):
-            secret, delete = Secret.parse(request.secrets), own_volumes.delete if handle.has_own_volume else volumes.delete
+            secret = Secret.parse(request.secrets)
+            delete = own_volumes.delete if handle.has_own_volume else volumes.delete
             await self._run(handle, secret, lambda: delete(secret, handle))
         return csi.DeleteVolumeResponse()
 
@@ -101,14 +109,16 @@ class Controller(csi_pb2_grpc.ControllerServicer):
     ) -> csi.ValidateVolumeCapabilitiesResponse:
         """Confirm the capabilities only, not the context and the parameters."""
         require(request, "volume_id", "volume_capabilities")
-        why = "; ".join({unsupported(one): None for one in request.volume_capabilities if unsupported(one)})
+        problems = "; ".join(
+            {unsupported(capability): None for capability in request.volume_capabilities if unsupported(capability)}
+        )
         handle = _handle(request.volume_id, HandleKind.VOLUME)
         async with opened(Secret.parse(request.secrets), handle.volume, handle.directory) as tree:
             await catalog.existing(tree, handle)
-        answer = csi.ValidateVolumeCapabilitiesResponse(message=why)
-        if not why:
-            answer.confirmed.volume_capabilities.extend(request.volume_capabilities)
-        return answer
+        response = csi.ValidateVolumeCapabilitiesResponse(message=problems)
+        if not problems:
+            response.confirmed.volume_capabilities.extend(request.volume_capabilities)
+        return response
 
     async def CreateSnapshot(self, request: csi.CreateSnapshotRequest, context: object) -> csi.CreateSnapshotResponse:
         require(request, "source_volume_id", "name")
@@ -117,8 +127,8 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         if source.has_own_volume:
             raise CsiError(StatusCode.INVALID_ARGUMENT, _OWN_VOLUME)
         handle, namespace = source.snapshot(request.name), request.parameters.get(names.SNAPSHOT_NAMESPACE, "")
-        made = await self._run(handle, secret, lambda: snapshots.create(secret, source, request.name), namespace)
-        return csi.CreateSnapshotResponse(snapshot=made)
+        snapshot = await self._run(handle, secret, lambda: snapshots.create(secret, source, request.name), namespace)
+        return csi.CreateSnapshotResponse(snapshot=snapshot)
 
     async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: object) -> csi.DeleteSnapshotResponse:
         require(request, "snapshot_id")
@@ -138,24 +148,24 @@ class Controller(csi_pb2_grpc.ControllerServicer):
             raise CsiError(StatusCode.INVALID_ARGUMENT, "max_entries is negative")
         if request.starting_token and not CsiHandle.parse(request.starting_token, HandleKind.SNAPSHOT):
             raise CsiError(StatusCode.ABORTED, "this driver has not issued the starting_token; list again without one")
-        secret, found = _secret(request.secrets, _LIST_SECRET), []
+        secret, matches = _secret(request.secrets, _LIST_SECRET), []
         if not request.snapshot_id:
-            found = await self._shares.run(secret.servers, lambda: listing.every(secret))
+            matches = await self._shares.run(secret.servers, lambda: listing.list_all(secret))
         elif handle := CsiHandle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
-            found = await self._shares.run(
-                (secret.servers, (handle.volume, handle.directory)), lambda: listing.one(secret, handle)
+            matches = await self._shares.run(
+                (secret.servers, (handle.volume, handle.directory)), lambda: listing.list_one(secret, handle)
             )
-        found = [one for one in found if request.source_volume_id in ("", one.source_volume_id)]
-        found = [one for one in found if one.snapshot_id >= request.starting_token]
-        count = request.max_entries or len(found)
-        entries = [csi.ListSnapshotsResponse.Entry(snapshot=one) for one in found[:count]]
-        return csi.ListSnapshotsResponse(entries=entries, next_token=found[count].snapshot_id if found[count:] else "")
+        matches = [snapshot for snapshot in matches if request.source_volume_id in ("", snapshot.source_volume_id)]
+        matches = [snapshot for snapshot in matches if snapshot.snapshot_id >= request.starting_token]
+        count = request.max_entries or len(matches)
+        entries = [csi.ListSnapshotsResponse.Entry(snapshot=snapshot) for snapshot in matches[:count]]
+        return csi.ListSnapshotsResponse(entries=entries, next_token=matches[count].snapshot_id if matches[count:] else "")
 
 
-def _secret(given: Mapping[str, str], advice: str) -> Secret:
-    if not given:
+def _secret(secrets: Mapping[str, str], advice: str) -> Secret:
+    if not secrets:
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the Secret is missing; {advice}")
-    return Secret.parse(given)
+    return Secret.parse(secrets)
 
 
 def _volume_request(request: csi.CreateVolumeRequest) -> volumes.VolumeRequest:
@@ -163,21 +173,23 @@ def _volume_request(request: csi.CreateVolumeRequest) -> volumes.VolumeRequest:
     _require_supported(request.volume_capabilities)
     if request.mutable_parameters:
         raise CsiError(StatusCode.INVALID_ARGUMENT, "KeelFS has no mutable parameters; remove volumeAttributesClassName")
-    given = ClassParameters.parse(request.parameters)
-    handle = CsiHandle.of_volume(request.name, given)
+    parameters = ClassParameters.parse(request.parameters)
+    handle = CsiHandle.of_volume(request.name, parameters)
     source = _source(request.volume_content_source, handle) if request.HasField("volume_content_source") else None
-    path = volumes.path_for(handle, given, request.parameters)
+    path = volumes.path_for(handle, parameters, request.parameters)
     parts = [request.parameters.get(key, "")[:253] for key in (names.CLAIM_NAMESPACE, names.CLAIM_NAME)]
     claim = "/".join(parts) if all(parts) else ""
-    read_only = all(one.access_mode.mode in READ_ONLY_MODES for one in request.volume_capabilities)
-    return volumes.VolumeRequest(request.name, handle, given, path, _capacity(request.capacity_range), source, claim, read_only)
+    read_only = all(capability.access_mode.mode in READ_ONLY_MODES for capability in request.volume_capabilities)
+    return volumes.VolumeRequest(
+        request.name, handle, parameters, path, _capacity(request.capacity_range), source, claim, read_only
+    )
 
 
-def _source(given: csi.VolumeContentSource, target: CsiHandle) -> CsiHandle:
+def _source(content_source: csi.VolumeContentSource, target: CsiHandle) -> CsiHandle:
     text, kind = (
-        (given.volume.volume_id, HandleKind.VOLUME)
-        if given.HasField("volume")
-        else (given.snapshot.snapshot_id, HandleKind.SNAPSHOT)
+        (content_source.volume.volume_id, HandleKind.VOLUME)
+        if content_source.HasField("volume")
+        else (content_source.snapshot.snapshot_id, HandleKind.SNAPSHOT)
     )
     if not text:
         raise CsiError(StatusCode.INVALID_ARGUMENT, "volume_content_source names neither a snapshot nor a volume")
@@ -185,8 +197,10 @@ def _source(given: csi.VolumeContentSource, target: CsiHandle) -> CsiHandle:
     if source.has_own_volume or target.has_own_volume:
         raise CsiError(StatusCode.INVALID_ARGUMENT, _OWN_VOLUME)
     if source.volume != target.volume:
-        why = f"the source is in the KeelFS volume {source.volume}, and a clone cannot leave it; use a class with that volume"
-        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+        message = (
+            f"the source is in the KeelFS volume {source.volume}, and a clone cannot leave it; use a class with that volume"
+        )
+        raise CsiError(StatusCode.INVALID_ARGUMENT, message)
     return source
 
 
@@ -196,25 +210,29 @@ def _handle(text: str, kind: HandleKind) -> CsiHandle:
     return handle
 
 
-def _capacity(given: csi.CapacityRange) -> volumes.Capacity:
-    least, most = given.required_bytes, given.limit_bytes
-    if least < 0 or most < 0 or 0 < most < least:
-        raise CsiError(StatusCode.INVALID_ARGUMENT, f"no capacity is at least {least} and at most {most} bytes")
-    return volumes.Capacity(least, most)
+def _capacity(capacity_range: csi.CapacityRange) -> volumes.Capacity:
+    minimum, maximum = capacity_range.required_bytes, capacity_range.limit_bytes
+    if minimum < 0 or maximum < 0 or 0 < maximum < minimum:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"no capacity is at least {minimum} and at most {maximum} bytes")
+    return volumes.Capacity(minimum, maximum)
 
 
 def _require_supported(capabilities: Iterable[csi.VolumeCapability]) -> None:
-    for why in filter(None, map(unsupported, capabilities)):
-        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+    for problem in filter(None, map(unsupported, capabilities)):
+        raise CsiError(StatusCode.INVALID_ARGUMENT, problem)
 
 
-def _topology(given: ClassParameters, wanted: csi.TopologyRequirement) -> list[csi.Topology]:
-    """The topology of a new volume. Every node can reach it, but a class may keep its pods where the caches are."""
-    if given.topology == "any":
+def _topology(parameters: ClassParameters, requirement: csi.TopologyRequirement) -> list[csi.Topology]:
+    """Return the topology of a new volume. Every node can reach it, but a class may confine its pods to nodes with caches."""
+    if parameters.topology == "any":
         return []
-    places = list(wanted.requisite) if given.topology == "allowed" else [*wanted.preferred, *wanted.requisite][:1]
-    if not places or not all(place.segments for place in places):
-        needs = "allowedTopologies" if given.topology == "allowed" else "WaitForFirstConsumer"
-        why = f"a class with topology: {given.topology} needs {needs}, and topologyKeys in the chart"
-        raise CsiError(StatusCode.INVALID_ARGUMENT, why)
-    return places
+    topologies = (
+        list(requirement.requisite)
+        if parameters.topology == "allowed"
+        else [*requirement.preferred, *requirement.requisite][:1]
+    )
+    if not topologies or not all(topology.segments for topology in topologies):
+        prerequisite = "allowedTopologies" if parameters.topology == "allowed" else "WaitForFirstConsumer"
+        message = f"a class with topology: {parameters.topology} needs {prerequisite}, and topologyKeys in the chart"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, message)
+    return topologies

@@ -23,7 +23,7 @@ ADMITTED_MAX: Final = 48
 
 @dataclass(slots=True)
 class _Share:
-    turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(RUNNING_MAX))
+    slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(RUNNING_MAX))
     admitted: int = 0  # running or waiting
 
 
@@ -32,13 +32,13 @@ class TenantShares:
         self._by_tenant: dict[Hashable, _Share] = {}
 
     async def run(self, tenant: Hashable, operation: Callable[[], Awaitable[T]]) -> T:
-        """Run an operation when its tenant has a turn. Raises CsiError (ABORTED) if too many of this tenant wait."""
+        """Run an operation once its tenant has a free slot. Raises CsiError (ABORTED) if the tenant's queue is full."""
         share = self._by_tenant.setdefault(tenant, _Share())
         if share.admitted >= ADMITTED_MAX:
             raise CsiError(StatusCode.ABORTED, f"{ADMITTED_MAX} similar operations are in progress; wait for the next attempt")
         share.admitted += 1
         try:
-            async with share.turns:
+            async with share.slots:
                 return await operation()
         finally:
             share.admitted -= 1

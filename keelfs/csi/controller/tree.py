@@ -1,4 +1,4 @@
-"""A directory of a KeelFS volume, as root sees it, without a mount: one session, and a client of the admin port.
+"""Root's access to a directory of a KeelFS volume without a mount, through one session and an admin client.
 
 This is the boundary at which FsError becomes CsiError. Paths begin at the volume's root. Symbolic links are never followed.
 """
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _HOLD: Final = "kubernetes"
-_STEP_S: Final = 30.0
+_REQUEST_TIMEOUT_S: Final = 30.0
 _ROOT: Final = pb.Cred(skip_checks=True)
 GONE: Final = (errno.ENOENT, errno.ESTALE)
 _FULL: Final = (
@@ -72,7 +72,7 @@ class ControllerTree:
         self._admin = admin
 
     def names(self, path: str) -> list[str]:
-        """The steps from the top to a path."""
+        """Return the components of a path, relative to the top directory."""
         return [name for name in path.removeprefix(self.top).split("/") if name]
 
     @property
@@ -81,22 +81,22 @@ class ControllerTree:
 
     async def child(self, parent: int, name: str) -> AttrFields | None:
         """The attributes of a directory's entry; None if there is none."""
-        found = await self._ask(pb.Request(lookup=pb.Lookup(parent=parent, name=name.encode(), cred=_ROOT)), *GONE)
-        return found and Attr(found.attr).fields
+        response = await self._read(pb.Request(lookup=pb.Lookup(parent=parent, name=name.encode(), cred=_ROOT)), *GONE)
+        return response and Attr(response.attr).fields
 
     async def find(self, path: str) -> int:
         """The inode of a directory; 0 if there is none."""
         ino = self.root
         for name in self.names(path):
-            found = await self.child(ino, name)
-            if found is None or not stat.S_ISDIR(found.mode):
+            attr = await self.child(ino, name)
+            if attr is None or not stat.S_ISDIR(attr.mode):
                 return 0
-            ino = found.ino
+            ino = attr.ino
         return ino
 
     async def permissions(self, directory: AttrFields) -> Permissions:
         request = pb.Request(getxattr=pb.GetXattr(ino=directory.ino, name=acl.ACCESS, cred=_ROOT))
-        access = await self._ask(request, errno.ENODATA, errno.EOPNOTSUPP, *GONE)
+        access = await self._read(request, errno.ENODATA, errno.EOPNOTSUPP, *GONE)
         return Permissions(directory.uid, directory.gid, directory.mode, access.data if access else b"")
 
     async def permissions_above(self, path: str) -> list[Permissions]:
@@ -111,41 +111,41 @@ class ControllerTree:
 
     async def first_names(self, ino: int) -> set[bytes]:
         """The first few names in a directory: enough to tell whether it is almost empty."""
-        page = await self._ask(pb.Request(readdir=pb.ReadDir(ino=ino, limit=8, cred=_ROOT)), *GONE)
+        page = await self._read(pb.Request(readdir=pb.ReadDir(ino=ino, limit=8, cred=_ROOT)), *GONE)
         return {entry.name for entry in page.entries} if page else set()
 
     async def entries(self, ino: int) -> AsyncIterator[tuple[str, int]]:
-        """The names in a directory, each with its inode if it is a directory, and otherwise with 0."""
-        asked = pb.ReadDir(ino=ino, limit=1000, cred=_ROOT)
-        while page := await self._ask(pb.Request(readdir=asked), *GONE):
+        """Yield (name, inode) for each entry of a directory. The inode is 0 unless the entry is a directory."""
+        readdir = pb.ReadDir(ino=ino, limit=1000, cred=_ROOT)
+        while page := await self._read(pb.Request(readdir=readdir), *GONE):
             for entry in page.entries:
                 yield os.fsdecode(entry.name), entry.ino if stat.S_ISDIR(entry.type << 12) else 0
-                asked.after = entry.cookie
+                readdir.after = entry.cookie
             if page.eof:
                 return
 
     async def directory(self, parent: int, name: str, mode: int) -> int:
-        """Create a directory unless it exists."""
-        if (found := await self.child(parent, name)) is None:
+        """Create a directory unless it exists, and return its inode."""
+        if (attr := await self.child(parent, name)) is None:
             await self._change(
                 pb.Request(mkdir=pb.MkDir(parent=parent, name=name.encode(), mode=mode, cred=_ROOT)), errno.EEXIST
             )
-            found = await self.child(parent, name)
-        if found is None or not stat.S_ISDIR(found.mode):
+            attr = await self.child(parent, name)
+        if attr is None or not stat.S_ISDIR(attr.mode):
             raise CsiError(StatusCode.FAILED_PRECONDITION, f"{name} in volume {self.volume} is not a directory; move it away")
-        return found.ino
+        return attr.ino
 
     async def clone(self, source: int, parent: int, name: str) -> None:
         """Clone an inode to a new name, unless the name exists or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred()))
-        made = await self._answer(self._session.change(request), (errno.EEXIST, *GONE), None)
-        if made and made.losses != Losses().add([Loss.QUOTA]).encode():  # each claim gets its own quota
-            report(Losses().add_encoded(made.losses, b"the source claim"))
+        response = await self._await_response(self._session.change(request), (errno.EEXIST, *GONE), None)
+        if response and response.losses != Losses().add([Loss.QUOTA]).encode():  # each claim gets its own quota
+            report(Losses().add_encoded(response.losses, b"the source claim"))
 
-    async def move(self, parent: int, name: str, to: int, new_name: str) -> None:
+    async def move(self, parent: int, name: str, new_parent: int, new_name: str) -> None:
         """Rename an entry, unless the new name exists or the old one is gone."""
         names = {"name": name.encode(), "name2": new_name.encode()}
-        request = pb.Request(rename=pb.Rename(parent=parent, parent2=to, flags=RENAME_NOREPLACE, cred=_ROOT, **names))
+        request = pb.Request(rename=pb.Rename(parent=parent, parent2=new_parent, flags=RENAME_NOREPLACE, cred=_ROOT, **names))
         await self._change(request, errno.EEXIST, *GONE)
 
     async def set_owner(self, ino: int, uid: int, gid: int, mode: int) -> None:
@@ -154,11 +154,11 @@ class ControllerTree:
 
     async def xattr(self, ino: int, name: bytes) -> bytes:
         """An extended attribute; empty if it is missing."""
-        found = await self._ask(pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=_ROOT)), errno.ENODATA, *GONE)
-        return found.data if found else b""
+        response = await self._read(pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=_ROOT)), errno.ENODATA, *GONE)
+        return response.data if response else b""
 
     async def set_xattr(self, ino: int, name: bytes, value: bytes, *expected: int, once: bool = False) -> None:
-        """Set an extended attribute. `once`: an existing value stays. `expected`: errnos to ignore."""
+        """Set an extended attribute, and ignore the errnos in `expected`. With `once`, an existing value is kept."""
         change = pb.SetXattr(ino=ino, name=name, value=value, flags=XATTR_CREATE if once else 0, cred=_ROOT)
         await self._change(pb.Request(setxattr=change), errno.EEXIST, *expected)
 
@@ -171,19 +171,19 @@ class ControllerTree:
         await asyncio.to_thread(self._admin.set_quota, admin_pb2.SetQuotaRequest(account=account, bytes=size, inodes=inodes))
 
     async def set_policy(self, path: str, ino: int, policy: str) -> None:
-        """Set the policy of a directory, if the path still leads to `ino`."""
+        """Set the policy of a directory, if the path still resolves to `ino`."""
         await asyncio.to_thread(self._admin.set_policy, self.volume, path.encode(), policy, ino)
 
     async def remove(self, path: str, ino: int, *, skip_trash: bool) -> None:
-        """Remove a tree in one step, if the path still leads to `ino`. A grant for a directory cannot bypass the trash."""
+        """Remove a tree in one step, if the path still resolves to `ino`. A grant for a directory cannot bypass the trash."""
         skip = skip_trash and not self.terms.confined
         with ignoring(*GONE, of=ClientError):
             await asyncio.to_thread(self._admin.remove_tree, self.volume, path.encode(), skip_trash=skip, ino=ino, as_root=True)
 
     async def snapshot(self, path: str, name: str) -> pb.SnapshotInfo | None:
-        """The named snapshot of the directory that has this path, or had it."""
+        """Return the snapshot `name` of the directory that is or was at `path`, if any."""
         snapshots = Snapshots(self._session, _ROOT, f"/{path}".encode(), await self.find(path))
-        return await self._answer(snapshots.find(name.encode()), GONE, _STEP_S)
+        return await self._await_response(snapshots.find(name.encode()), GONE, _REQUEST_TIMEOUT_S)
 
     async def create_snapshot(self, path: str, ino: int, name: str) -> None:
         """Create a snapshot, unless the name exists, or the directory is gone or has a real entry `.snapshots`."""
@@ -194,29 +194,29 @@ class ControllerTree:
         await self._change(pb.Request(hold_snapshot=pb.HoldSnapshot(number=number, hold=_HOLD, cred=_ROOT)))
 
     async def delete_snapshot(self, number: int) -> None:
-        """Release the controller's own hold on a snapshot, and delete it. A missing snapshot is no error."""
+        """Release the controller's own hold on a snapshot, and delete it. A missing snapshot is not an error."""
         release = pb.HoldSnapshot(number=number, hold=_HOLD, release=True, cred=_ROOT)
         await self._change(pb.Request(hold_snapshot=release), *GONE)
         await self._change(pb.Request(delete_snapshot=pb.DeleteSnapshot(number=number, cred=_ROOT)), *GONE)
 
     async def _change(self, request: pb.Request, *expected: int) -> None:
-        await self._answer(self._session.change(request), expected, _STEP_S)
+        await self._await_response(self._session.change(request), expected, _REQUEST_TIMEOUT_S)
 
-    async def _ask(self, request: pb.Request, *expected: int) -> pb.Response | None:
-        return await self._answer(self._session.read(request), expected, _STEP_S)
+    async def _read(self, request: pb.Request, *expected: int) -> pb.Response | None:
+        return await self._await_response(self._session.read(request), expected, _REQUEST_TIMEOUT_S)
 
-    async def _answer(self, coming: Awaitable[T], expected: tuple[int, ...], limit_s: float | None) -> T | None:
-        """Await an answer, and turn a failure into CsiError. None after an expected errno."""
+    async def _await_response(self, call: Awaitable[T], expected: tuple[int, ...], timeout_s: float | None) -> T | None:
+        """Await a call, and convert its failure to CsiError. Return None if it fails with an errno in `expected`."""
         try:
-            async with asyncio.timeout(limit_s):
-                return await coming
+            async with asyncio.timeout(timeout_s):
+                return await call
         except TimeoutError:
             raise CsiError(StatusCode.UNAVAILABLE, "the KeelFS servers did not answer in time; see `keelfs status`") from None
         except FsError as error:
             if error.errno in expected:
                 return None
-            other = StatusCode.INTERNAL if isinstance(error, Refusal) else StatusCode.UNAVAILABLE
-            code, advice = _REFUSALS.get(error.errno, (other, "see `keelfs status`, and try again"))
+            default_code = StatusCode.INTERNAL if isinstance(error, Refusal) else StatusCode.UNAVAILABLE
+            code, advice = _REFUSALS.get(error.errno, (default_code, "see `keelfs status`, and try again"))
             raise CsiError(code, f"volume {self.volume}: {error.detail or os.strerror(error.errno)}; {advice}") from error
 
 
@@ -229,25 +229,25 @@ def admin_of(secret: Secret) -> Iterator[AdminClient]:
 
 def _admin(secret: Secret, files: ClientTlsFiles | None) -> contextlib.closing[AdminClient]:
     addresses = [admin_address(server) for server in secret.servers]
-    return contextlib.closing(AdminClient(addresses, _STEP_S, tls=files, insecure=secret.insecure))
+    return contextlib.closing(AdminClient(addresses, _REQUEST_TIMEOUT_S, tls=files, insecure=secret.insecure))
 
 
 @contextlib.asynccontextmanager
 async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[ControllerTree | None]:
     """Open a session in a volume's directory; None if either does not exist. Raises ClientError."""
     with secret.files() as files, _admin(secret, files) as admin:
-        session = await _attached(secret, volume, top, ConnectionSecurity(files.context() if files else None, secret.insecure))
+        session = await _attach(secret, volume, top, ConnectionSecurity(files.context() if files else None, secret.insecure))
         if session is None:
             yield None
             return
         async with session:
             if session.terms.restricts:
-                why = "the controller needs a read-write grant without --as and --users; change it with `keelfs grant add`"
-                raise CsiError(StatusCode.PERMISSION_DENIED, why)
+                message = "the controller needs a read-write grant without --as and --users; change it with `keelfs grant add`"
+                raise CsiError(StatusCode.PERMISSION_DENIED, message)
             yield ControllerTree(session, admin)
 
 
-async def _attached(secret: Secret, volume: str, top: str, access: ConnectionSecurity) -> MetaClient | None:
+async def _attach(secret: Secret, volume: str, top: str, access: ConnectionSecurity) -> MetaClient | None:
     name, timeouts = f"{socket.gethostname()}: keelfs csi controller", Timeouts(close_s=1.0)
     try:
         return await MetaClient.connect(
@@ -255,8 +255,8 @@ async def _attached(secret: Secret, volume: str, top: str, access: ConnectionSec
         )
     except ClientError as error:
         if error.exit_code == ExitCode.DENIED:  # the servers do not tell a client without a grant whether the volume exists
-            why = f"{error} Also check the spelling of `volume` and `directory` in the StorageClass."
-            raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
+            message = f"{error} Also check the spelling of `volume` and `directory` in the StorageClass."
+            raise ClientError(message, exit_code=error.exit_code, errno=error.errno) from error
         if error.exit_code != ExitCode.NO_VOLUME:
             raise
         return None

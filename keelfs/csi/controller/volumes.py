@@ -3,7 +3,7 @@
 A directory is prepared in its entry of the catalog, and then moves to its path by one rename that replaces nothing. So it
 appears with its owner, data and quota, and it never takes the place of another directory. Each step can be repeated.
 
-A read-only claim from a snapshot of its own class's directory gets no directory and no quota: its path is the snapshot.
+A read-only claim of a snapshot in the same class directory gets no directory and no quota: it mounts the snapshot directly.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ _log = get_logger(__name__)
 class Capacity:
     """The requested range of a claim's size, in bytes; 0 = not given."""
 
-    least: int
-    most: int
+    minimum: int
+    maximum: int
 
     @property
     def quota(self) -> int:
-        return self.least or self.most
+        return self.minimum or self.maximum
 
     def allows(self, quota: int) -> bool:
         """Whether a quota is within the requested range. A quota of 0 means no limit."""
-        return self.least <= quota <= (self.most or quota) if quota else not self.most
+        return self.minimum <= quota <= (self.maximum or quota) if quota else not self.maximum
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,15 +66,19 @@ class VolumeRequest:
     path: str  # below the directory of the class
     capacity: Capacity
     source: CsiHandle | None
-    claim: str  # NAMESPACE/NAME; "" if the provisioner does not tell
-    read_only: bool  # in all its access modes
+    claim: str  # NAMESPACE/NAME; "" if the provisioner does not pass them
+    read_only: bool  # whether all its access modes are read-only
 
     @property
     def record(self) -> CatalogRecord:
-        given = self.parameters
-        terms = hashlib.sha256(repr((given.uid, given.gid, given.mode, given.inodes, given.policy)).encode()).hexdigest()[:16]
+        parameters = self.parameters
+        terms = hashlib.sha256(
+            repr((parameters.uid, parameters.gid, parameters.mode, parameters.inodes, parameters.policy)).encode()
+        ).hexdigest()[:16]
         source = str(self.source or "")
-        return CatalogRecord(name=self.name, source=source, path=self.path, terms=terms, skip_trash=given.reclaim == "remove")
+        return CatalogRecord(
+            name=self.name, source=source, path=self.path, terms=terms, skip_trash=parameters.reclaim == "remove"
+        )
 
 
 class Created(NamedTuple):
@@ -83,42 +87,42 @@ class Created(NamedTuple):
 
 
 def path_for(handle: CsiHandle, parameters: ClassParameters, metadata: Mapping[str, str]) -> str:
-    """Fill in the class's pattern. Raises CsiError."""
-    known = {
+    """Return a claim's path by expanding the class's pathPattern. Raises CsiError."""
+    placeholders = {
         "pv.name": handle.name,
         "pvc.name": metadata.get(names.CLAIM_NAME, ""),
         "pvc.namespace": metadata.get(names.CLAIM_NAMESPACE, ""),
     }
     for key in PLACEHOLDER.findall(parameters.path_pattern):
-        if not re.fullmatch(PLAIN_NAME, known[key]):
-            why = f"pathPattern needs a valid ${{{key}}}; start the provisioner with --extra-create-metadata"
-            raise CsiError(StatusCode.INVALID_ARGUMENT, why)
-    path = PLACEHOLDER.sub(lambda found: known[found[1]], parameters.path_pattern)
+        if not re.fullmatch(PLAIN_NAME, placeholders[key]):
+            message = f"pathPattern needs a valid ${{{key}}}; start the provisioner with --extra-create-metadata"
+            raise CsiError(StatusCode.INVALID_ARGUMENT, message)
+    path = PLACEHOLDER.sub(lambda match: placeholders[match[1]], parameters.path_pattern)
     if not all(re.fullmatch(PLAIN_NAME, name) for name in path.split("/")):
         raise CsiError(StatusCode.INVALID_ARGUMENT, "pathPattern gives a name of more than 255 bytes; shorten the claim's name")
     return DATA if parameters.store else path
 
 
-async def create(secret: Secret, wanted: VolumeRequest) -> Created:
-    """Create a claim's directory, from the nearest existing directory above it. Raises ClientError."""
-    handle = wanted.handle
-    top = posixpath.commonpath([handle.directory, (wanted.source or handle).directory])
+async def create(secret: Secret, request: VolumeRequest) -> Created:
+    """Create a claim's directory, through a session in its nearest existing ancestor. Raises ClientError."""
+    handle = request.handle
+    top = posixpath.commonpath([handle.directory, (request.source or handle).directory])
     async with opened(secret, handle.volume, top) as tree:
         if tree is not None:
-            return await _create(tree, wanted)
+            return await _create(tree, request)
     try:
         while top:
             top = posixpath.dirname(top)
             async with opened(secret, handle.volume, top) as tree:
                 if tree is not None:
-                    return await _create(tree, wanted)
+                    return await _create(tree, request)
     except ClientError as error:
         if error.exit_code != ExitCode.DENIED:
             raise
-        why = f"volume {handle.volume} or its directory /{handle.directory} does not exist; create it, or correct the class"
-        raise CsiError(StatusCode.INVALID_ARGUMENT, why) from error
-    why = f"volume {handle.volume} does not exist; create it with `keelfs format`, or correct the class"
-    raise CsiError(StatusCode.INVALID_ARGUMENT, why)
+        message = f"volume {handle.volume} or its directory /{handle.directory} does not exist; create it, or correct the class"
+        raise CsiError(StatusCode.INVALID_ARGUMENT, message) from error
+    message = f"volume {handle.volume} does not exist; create it with `keelfs format`, or correct the class"
+    raise CsiError(StatusCode.INVALID_ARGUMENT, message)
 
 
 async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
@@ -130,7 +134,7 @@ async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
             return capacity.quota
         limits = (await tree.account(ino)).limits
         quota = limits.bytes
-        if capacity.most and quota > capacity.most:
+        if capacity.maximum and quota > capacity.maximum:
             raise CsiError(StatusCode.OUT_OF_RANGE, f"the volume has {quota} bytes already, and cannot shrink")
         if quota < capacity.quota:
             is_default = limits.inodes in (0, implied_inodes(quota))
@@ -139,80 +143,86 @@ async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
 
 
 async def delete(secret: Secret, handle: CsiHandle) -> None:
-    """Delete a volume or a snapshot. A missing one is no error. Raises ClientError."""
+    """Delete a volume or a snapshot. Succeeds if it does not exist. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is not None:
             await catalog.erase(tree, handle)
 
 
-async def _create(tree: ControllerTree, wanted: VolumeRequest) -> Created:
-    if wanted.parameters.reclaim == "remove" and tree.terms.confined:
-        why = "reclaim: remove bypasses the trash, which needs a grant for the whole volume; use reclaim: trash"
-        raise CsiError(StatusCode.PERMISSION_DENIED, why)
-    if snapshot := await _snapshot_to_mount(tree, wanted):
-        async with catalog.entered(tree, wanted.handle, replace(wanted, path=snapshot.record.path).record) as entry:
+async def _create(tree: ControllerTree, request: VolumeRequest) -> Created:
+    if request.parameters.reclaim == "remove" and tree.terms.confined:
+        message = "reclaim: remove bypasses the trash, which needs a grant for the whole volume; use reclaim: trash"
+        raise CsiError(StatusCode.PERMISSION_DENIED, message)
+    if snapshot := await _snapshot_to_mount(tree, request):
+        async with catalog.ensure_entry(tree, request.handle, replace(request, path=snapshot.record.path).record) as entry:
             if not await catalog.data_of(tree, entry):
                 await catalog.add_reader(tree, entry, snapshot.handle)
-        return Created(snapshot.record.path, wanted.capacity.quota)
-    async with catalog.entered(tree, wanted.handle, wanted.record) as entry:
+        return Created(snapshot.record.path, request.capacity.quota)
+    async with catalog.ensure_entry(tree, request.handle, request.record) as entry:
         try:
             if not (ino := await catalog.data_of(tree, entry)):
-                await _prepare(tree, wanted, entry)
+                await _prepare(tree, request, entry)
                 ino = await _publish(tree, entry)
         except CsiError:
             if not (ino := await catalog.data_of(tree, entry)):  # another controller may have finished the same call
                 raise
-    if (spare := await tree.child(entry.ino, DATA)) is not None:  # both have prepared one
-        await tree.remove(joined(wanted.handle.entry, DATA), spare.ino, skip_trash=True)
+    if (duplicate := await tree.child(entry.ino, DATA)) is not None:  # two controllers have each prepared a directory
+        await tree.remove(joined(request.handle.entry, DATA), duplicate.ino, skip_trash=True)
     quota = (await tree.account(ino)).limits.bytes
-    if not wanted.capacity.allows(quota):
-        raise CsiError(StatusCode.ALREADY_EXISTS, f"{wanted.handle} exists with a capacity of {quota} bytes; use another name")
-    return Created(wanted.path, quota)
+    if not request.capacity.allows(quota):
+        raise CsiError(StatusCode.ALREADY_EXISTS, f"{request.handle} exists with a capacity of {quota} bytes; use another name")
+    return Created(request.path, quota)
 
 
-async def _snapshot_to_mount(tree: ControllerTree, wanted: VolumeRequest) -> CatalogEntry | None:
-    """The snapshot that a read-only claim mounts. A class with another directory may lack a grant for it, and gets a clone."""
-    source = wanted.source
-    if not (wanted.read_only and source and source.kind is HandleKind.SNAPSHOT and source.directory == wanted.handle.directory):
+async def _snapshot_to_mount(tree: ControllerTree, request: VolumeRequest) -> CatalogEntry | None:
+    """Return the snapshot that a read-only claim mounts directly, or None if the claim needs its own directory.
+
+    A class with a different directory may have no grant for the snapshot, so its claims get a clone.
+    """
+    source = request.source
+    if not (
+        request.read_only and source and source.kind is HandleKind.SNAPSHOT and source.directory == request.handle.directory
+    ):
         return None
     return await catalog.read(tree, source)
 
 
-async def _prepare(tree: ControllerTree, wanted: VolumeRequest, entry: CatalogEntry) -> None:
-    given, staged = wanted.parameters, await tree.child(entry.ino, DATA)
+async def _prepare(tree: ControllerTree, request: VolumeRequest, entry: CatalogEntry) -> None:
+    parameters, staged = request.parameters, await tree.child(entry.ino, DATA)
     if staged is None and await tree.xattr(entry.ino, MADE):
         return  # it was published; an empty directory must not replace it
     if staged is None and await tree.find(entry.path):
-        raise _occupied(entry)  # before a clone, which may take long
-    if wanted.source is None:
+        raise _occupied(entry)  # fail before the clone, which may take long
+    if request.source is None:
         ino = await tree.directory(entry.ino, DATA, 0o700)
-        await tree.set_owner(ino, given.uid, given.gid, int(given.mode, 8))
+        await tree.set_owner(ino, parameters.uid, parameters.gid, int(parameters.mode, 8))
     else:
-        ino = staged.ino if staged else await _copy(tree, wanted.source, entry, wanted.capacity)
-        _require_capacity((await tree.account(ino)).bytes_used, wanted.capacity)  # the source may have grown meanwhile
+        ino = staged.ino if staged else await _copy(tree, request.source, entry, request.capacity)
+        _require_capacity((await tree.account(ino)).bytes_used, request.capacity)  # the source may have grown meanwhile
     await tree.set_xattr(ino, MARK, entry.handle.name.encode())
-    await tree.set_xattr(ino, CLAIM_NAME, wanted.claim.encode())  # even if empty: a clone has that of its source
-    await tree.limit(ino, wanted.capacity.quota, given.inodes or implied_inodes(wanted.capacity.quota))
-    if given.policy:
-        await tree.set_policy(joined(wanted.handle.entry, DATA), ino, given.policy)
+    await tree.set_xattr(ino, CLAIM_NAME, request.claim.encode())  # set even if empty: a clone inherits its source's value
+    await tree.limit(ino, request.capacity.quota, parameters.inodes or implied_inodes(request.capacity.quota))
+    if parameters.policy:
+        await tree.set_policy(joined(request.handle.entry, DATA), ino, parameters.policy)
     await tree.set_xattr(entry.ino, MADE, b"%d" % ino, once=True)
 
 
 async def _copy(tree: ControllerTree, source: CsiHandle, entry: CatalogEntry, capacity: Capacity) -> int:
-    found, original = await catalog.existing(tree, source)
-    _require_capacity(await catalog.size_of(tree, found, original), capacity)
-    await tree.clone(original, entry.ino, DATA)
-    if (made := await tree.child(entry.ino, DATA)) is None:
+    source_entry, source_ino = await catalog.existing(tree, source)
+    _require_capacity(await catalog.size_of(tree, source_entry, source_ino), capacity)
+    await tree.clone(source_ino, entry.ino, DATA)
+    if (clone := await tree.child(entry.ino, DATA)) is None:
         raise catalog.not_found(str(source), source.kind)
-    own, claim = await tree.permissions(made), found.path.partition(f"/{SNAPSHOTS}/")[0]
+    permissions = await tree.permissions(clone)
+    claim = source_entry.path.partition(f"/{SNAPSHOTS}/")[0]
     barriers = barriers_left(await tree.permissions_above(claim), await tree.permissions_above(entry.path), 0)
-    if own.copied_by(0, barriers) != own:  # it is not reduced, because its pods need the permissions
+    if permissions.copied_by(0, barriers) != permissions:  # only warn, because the claim's pods need these permissions
         _log.warning(
             "the copy of a claim may admit more users than its source; restrict the directory of its class",
             source=claim,
             copy=entry.path,
         )
-    return made.ino
+    return clone.ino
 
 
 def _require_capacity(used: int, capacity: Capacity) -> None:
@@ -221,8 +231,8 @@ def _require_capacity(used: int, capacity: Capacity) -> None:
 
 
 async def _publish(tree: ControllerTree, entry: CatalogEntry) -> int:
-    above, name = posixpath.split(entry.path)
-    await tree.move(entry.ino, DATA, await catalog.parents(tree, above), name)
+    parent, name = posixpath.split(entry.path)
+    await tree.move(entry.ino, DATA, await catalog.parents(tree, parent), name)
     if ino := await catalog.data_of(tree, entry):
         return ino
     if await tree.child(entry.ino, DATA):

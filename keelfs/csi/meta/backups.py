@@ -37,13 +37,16 @@ _ARCHIVES_MAX: Final = 100
 
 
 class RestoreFailed(ClientError):
-    """The restore has begun and failed. Another attempt at once would only download the backups again."""
+    """A restore failed after it had begun. An immediate retry would only download the backups again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Values:
-    """What the chart says. `stores`: that of the backups, and then that of the first volume. `ticket`, `until_ns`: what to
-    restore; empty and 0 unless given."""
+    """The backup settings from the chart's values.
+
+    `stores` holds the URL of the backup store, followed by that of the first volume's store. `ticket` and `until_ns` select
+    what to restore, and are empty and 0 if not set.
+    """
 
     stores: Sequence[str]
     ticket: str = ""
@@ -58,8 +61,11 @@ class FoundArchive(NamedTuple):
 
 
 def ticket_of(archive: Archive) -> str:
-    """The ticket of the newest timeline with a base: an interrupted restore has begun one too. Raises ObjectStoreError."""
-    newest = max([one.timeline for one in archive.bases(FIRST)], default="0")
+    """Return the ticket of the newest timeline that has a base. Raises ObjectStoreError.
+
+    Timelines without a base are ignored, because an interrupted restore also begins a timeline.
+    """
+    newest = max([base.timeline for base in archive.bases(FIRST)], default="0")
     return f"{archive.id}-{int(newest.partition('-')[0])}"
 
 
@@ -67,14 +73,16 @@ def ticket_of(archive: Archive) -> str:
 
 
 async def recovery_key(kubernetes: api.Api, cluster: AdminClient) -> bytes:
-    """The first key in the Secret. A missing Secret is created first, with the cluster's key or else a new one. Raises
-    ClientError."""
-    if (found := await kubernetes.get(api.SECRET, SECRET, kubernetes.namespace)) is not None:
+    """Return the first recovery key in the Secret. Raises ClientError.
+
+    If the Secret is missing, create it with the cluster's key, or with a new key if the cluster has none.
+    """
+    if (secret_object := await kubernetes.get(api.SECRET, SECRET, kubernetes.namespace)) is not None:
         try:
-            return KeySource(text=secret.values(found).get(KEY, "").encode()).read()[0]
+            return KeySource(text=secret.values(secret_object).get(KEY, "").encode()).read()[0]
         except KeyUnusable:
-            why = f"the Secret {SECRET} needs {KEY}, with one key on each line: 32 bytes in hex or base64"
-            raise KeyUnusable(f"{why}. Correct it, or delete it to get one from the chart") from None
+            message = f"the Secret {SECRET} needs {KEY}, with one key on each line: 32 bytes in hex or base64"
+            raise KeyUnusable(f"{message}. Correct it, or delete it to get one from the chart") from None
     key = (await asyncio.to_thread(cluster.backup_settings)).secret or new_key()
     metadata = {"name": SECRET, "namespace": kubernetes.namespace, "labels": {"app.kubernetes.io/name": "keelfs"}}
     await kubernetes.create(api.SECRET, {"metadata": metadata, "data": secret.encoded({KEY: backup_setup.key_text(key)})})
@@ -84,15 +92,15 @@ async def recovery_key(kubernetes: api.Api, cluster: AdminClient) -> bytes:
 
 def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
     """Make the cluster write its backups to the chart's store, and wait until they are there. Raises ClientError."""
-    now = backup_setup.change(cluster, values.stores[0], key, say)
-    if now.groups_behind:
-        raise ClientError(f"these Raft groups do not answer, so their backups are unknown: {list(now.groups_behind)}")
+    settings = backup_setup.change(cluster, values.stores[0], key, say)
+    if settings.groups_behind:
+        raise ClientError(f"these Raft groups do not answer, so their backups are unknown: {list(settings.groups_behind)}")
     cluster.flush_backups()
-    say(f"the cluster's backups go to {now.store}")
+    say(f"the cluster's backups go to {settings.store}")
     say(f"a restore needs the recovery key {key_id(key)} in the Secret {SECRET}; keep a copy of it outside Kubernetes")
     if values.ticket:
-        with source.of_cluster(now) as opened:
-            if ticket_of(opened.archive) == values.ticket:
+        with source.of_cluster(settings) as backup_source:
+            if ticket_of(backup_source.archive) == values.ticket:
                 raise ClientError(
                     "the chart's value backup.restore names backups that were not restored, because a cluster still runs here. "
                     f"Remove the value, or a later outage could start a second cluster. {_GUIDE}"
@@ -102,9 +110,11 @@ def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
 # --- for the first pod ---
 
 
-def chosen(values: Values, key_file: Path) -> FoundArchive | None:
-    """The backups that the ticket names; None if the stores have no backups at all. Raises ClientError if they have only
-    others, or do not answer."""
+def select_archive(values: Values, key_file: Path) -> FoundArchive | None:
+    """Return the archive that the ticket names, or None if the stores contain no backups.
+
+    Raises ClientError if the stores are unreachable, or contain only other backups.
+    """
     lines = []
     for url in dict.fromkeys(values.stores):
         with store_errors(f"cannot tell whether {url} has backups"), closing(open_store(url, create=False)) as store:
@@ -120,22 +130,27 @@ def chosen(values: Values, key_file: Path) -> FoundArchive | None:
                 lines.append(f"  backup.restore={ticket}  in {url}: {source.summary(store, name, key_name, key_file)}")
     if not lines:
         return None
-    spent = f" The present value, {values.ticket}, has been used, or lacks its key." if values.ticket else ""
-    why = (
+    ticket_note = f" The present value, {values.ticket}, has been used, or lacks its key." if values.ticket else ""
+    message = (
         "the store has the backups of a cluster, so this pod starts no new one. If all disks of that cluster are lost, restore "
-        f"it with the chart's value below.{spent} For another cluster, use another bucket or prefix. {_GUIDE}"
+        f"it with the chart's value below.{ticket_note} For another cluster, use another bucket or prefix. {_GUIDE}"
     )
-    raise ClientError("\n".join([why, *lines]))
+    raise ClientError("\n".join([message, *lines]))
 
 
-def restore(found: FoundArchive, key_file: Path, data: Path, node: NodeSettings, until_ns: int) -> str:
-    """Rebuild the cluster in an empty directory, with this node alone. Returns what to tell the user. Raises RestoreFailed."""
-    say(f"restoring the cluster from {found.url}")
+def restore(location: FoundArchive, key_file: Path, data: Path, node: NodeSettings, until_ns: int) -> str:
+    """Restore the cluster into an empty directory, with this node as its only member.
+
+    Returns a summary for the user. Raises RestoreFailed.
+    """
+    say(f"restoring the cluster from {location.url}")
     try:
-        with source.in_store(found.url, found.archive, key_file) as opened:
-            done = cluster_restore.restore(opened, cluster_restore.ClusterRestoreOptions(data, node, until_ns=until_ns), silent)
+        with source.in_store(location.url, location.archive, key_file) as backup_source:
+            report = cluster_restore.restore(
+                backup_source, cluster_restore.ClusterRestoreOptions(data, node, until_ns=until_ns), silent
+            )
     except ClientError as error:
         advice = "No metadata pod may keep an old disk. For --until, append @TIME to backup.restore"
         raise RestoreFailed(f"{str(error).rstrip('.')}. {advice}. {_GUIDE}", exit_code=error.exit_code) from error
-    head = f"{node.name} has restored the cluster, with {counted(done.volumes, 'volume', 'volumes')}"
-    return "\n".join([head, *done.summary(), *[f"warning: {text}" for text in done.problems]])
+    head = f"{node.name} has restored the cluster, with {counted(report.volumes, 'volume', 'volumes')}"
+    return "\n".join([head, *report.summary(), *[f"warning: {text}" for text in report.problems]])

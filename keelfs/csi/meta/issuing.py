@@ -1,7 +1,7 @@
 """The Secrets of the chart's metadata cluster: a CA, the nodes' certificates, and one Secret for each client.
 
-A certificate is replaced when a third of its time is left, or when another CA signs. Other keys of a Secret stay. If the nodes
-have their Secret and the CA has none, the administrator supplies the certificates, and nothing is changed.
+A certificate is renewed when a third of its lifetime is left, or when the CA has changed. Other keys of a Secret are kept. If
+the nodes' Secret exists but the CA's does not, the administrator supplies the certificates, and nothing is changed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ CA: Final = "keelfs-ca"
 ADMIN: Final = "keelfs-admin"
 DRIVER_IDENTITY: Final = "csi"
 
-Secrets = dict[str, dict[str, str]]  # the values of each, by its name
+Secrets = dict[str, dict[str, str]]  # the values of each Secret, by its name
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,28 +42,28 @@ class WantedSecrets:
         return [CA, addresses.NAME, *self.identities]
 
 
-def issue(wanted: WantedSecrets, existing: Secrets, now_s: float) -> Secrets:
-    """All Secrets as they should be. Raises CertificateError."""
+def issue(spec: WantedSecrets, existing: Secrets, now_s: float) -> Secrets:
+    """Return the desired contents of all Secrets, with certificates issued or renewed as needed. Raises CertificateError."""
     if addresses.NAME in existing and CA not in existing:
         return existing
     with tempfile.TemporaryDirectory() as name:
-        issuer = _Issuer(Path(name), existing.get(CA), wanted.days, now_s)
+        issuer = _Issuer(Path(name), existing.get(CA), spec.days, now_s)
         trusted = {"ca.crt": issuer.files["ca.crt"]}
-        pods = [addresses.pod(number) for number in range(wanted.replicas)]
+        pods = [addresses.pod(number) for number in range(spec.replicas)]
         nodes = existing.get(addresses.NAME, {}) | trusted
         for pod in pods:
             hosts = [
-                *(addresses.host(service, wanted.namespace) for service in (pod, addresses.NAME)),
+                *(addresses.host(service, spec.namespace) for service in (pod, addresses.NAME)),
                 "localhost",
                 "127.0.0.1",
             ]
             nodes |= issuer.renewed(nodes, pod, pod, hosts)
-        made = {CA: issuer.files, addresses.NAME: nodes}
-        servers = {"servers": ",".join(addresses.host(pod, wanted.namespace) for pod in pods)}
-        for secret, identity in wanted.identities.items():
+        secrets = {CA: issuer.files, addresses.NAME: nodes}
+        servers = {"servers": ",".join(addresses.host(pod, spec.namespace) for pod in pods)}
+        for secret, identity in spec.identities.items():
             old = existing.get(secret, {})
-            made[secret] = old | trusted | servers | issuer.renewed(old, "tls", identity)
-        return made
+            secrets[secret] = old | trusted | servers | issuer.renewed(old, "tls", identity)
+        return secrets
 
 
 class _Issuer:
@@ -81,7 +81,10 @@ class _Issuer:
         self._signer = certificates.load_ca(directory)[0]
 
     def renewed(self, old: Mapping[str, str], stem: str, identity: str, hosts: Sequence[str] = ()) -> dict[str, str]:
-        """Issue STEM.crt and STEM.key, unless those in `old` are good. With `hosts`, they are for a node."""
+        """Return new files STEM.crt and STEM.key, or nothing if those in `old` need no renewal.
+
+        With `hosts`, the certificate is for a node, otherwise for a client.
+        """
         if f"{stem}.key" in old and self._is_good(old.get(f"{stem}.crt", "")):
             return {}
         if hosts:
@@ -95,9 +98,9 @@ class _Issuer:
             old = x509.load_pem_x509_certificate(pem.encode())
         except ValueError:
             return False
-        left_days = (old.not_valid_after_utc.timestamp() - self._now_s) / 86400
-        has_begun = old.not_valid_before_utc.timestamp() <= self._now_s  # not if it was issued while the clock was ahead
-        return has_begun and left_days > self._days / 3 and certificates.issued_by(old, [self._signer])
+        remaining_days = (old.not_valid_after_utc.timestamp() - self._now_s) / 86400
+        has_begun = old.not_valid_before_utc.timestamp() <= self._now_s  # false if it was issued while the clock was ahead
+        return has_begun and remaining_days > self._days / 3 and certificates.issued_by(old, [self._signer])
 
     def _read(self, name: str, stem: str) -> dict[str, str]:
         return {f"{stem}.{kind}": (self._directory / f"{name}.{kind}").read_text() for kind in ("crt", "key")}

@@ -1,7 +1,7 @@
-"""Makes the empty disk of a metadata pod a node of the cluster, before its server starts.
+"""Initializes the empty disk of a metadata pod as a node of the cluster, before its server starts.
 
-- A pod with an empty disk joins the cluster, and replaces the member of its name: that one has lost its disk.
-- Only the first pod creates a cluster, and only while no record says that there is one. Otherwise a pod that lost its disk
+- A pod with an empty disk joins the cluster, and replaces any member with the same name, which must have lost its disk.
+- Only the first pod creates a cluster, and only while there is no record of a cluster. Otherwise a pod that lost its disk
   during an outage of the others would start a second, empty cluster.
 - The record is lost with Kubernetes, but the backups are not. So the first pod also creates no cluster unless the stores
   answer and have no backups. It restores them if the chart's values ask for that (backups.py).
@@ -25,8 +25,11 @@ from keelfs.csi.meta import addresses, backups
 
 
 @dataclass(frozen=True, slots=True)
-class First:
-    """What the first pod needs while no cluster answers. `has_record`: a cluster has been created here before."""
+class FirstPodOptions:
+    """The settings with which the first pod creates or restores a cluster if none is reachable.
+
+    `has_record` is true if a cluster has been created here before.
+    """
 
     has_record: bool
     values: backups.Values
@@ -36,14 +39,16 @@ class First:
 def settings_of(pod: str, namespace: str, certs: Path) -> NodeSettings:
     ports = (addresses.CLIENT_PORT, addresses.ADMIN_PORT, addresses.PEER_PORT)
     listen, admin, peer = (f"0.0.0.0:{port}" for port in ports)
-    told = [f"{addresses.host(pod, namespace)}:{port}" for port in ports]
+    advertised = [f"{addresses.host(pod, namespace)}:{port}" for port in ports]
     files = [str(certs / name) for name in ("ca.crt", f"{pod}.crt", f"{pod}.key")]
-    return NodeSettings(pod, listen, admin, peer, told[0], told[1], told[2], files[0], files[1], files[2])
+    return NodeSettings(pod, listen, admin, peer, advertised[0], advertised[1], advertised[2], files[0], files[1], files[2])
 
 
-def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles | None, first: First | None) -> str:
-    """Try once to prepare a pod's data directory, and return what was done. `others`: an administration address of the cluster.
-    `first`: None for the other pods. Raises ClientError."""
+def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles | None, first: FirstPodOptions | None) -> str:
+    """Make one attempt to prepare a pod's data directory, and return a description of the outcome.
+
+    `others` is an admin address of the cluster. `first` is None for all pods but the first. Raises ClientError.
+    """
     unfinished = data.with_name(f"{data.name}.joining")
     if unfinished.exists():  # no server has run on this directory
         shutil.rmtree(data, ignore_errors=True)
@@ -52,33 +57,33 @@ def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles |
         return f"{node.name} has its data"
     with closing(AdminClient(others, tls=admin, hurried=True)) as cluster:
         try:
-            known = joining.find(cluster.members(), node.name)
+            old_member = joining.find(cluster.members(), node.name)
         except ClientError as error:
             if first is None or error.exit_code != ExitCode.UNAVAILABLE:
                 raise
-            return _begin(data, node, first, unfinished)
+            return _bootstrap(data, node, first, unfinished)
         _require_empty(data)
-        if known is not None:
+        if old_member is not None:
             cluster.remove_member(node.name)
         _mark(unfinished, present=True)
         joining.add(cluster, data, node)
     _mark(unfinished, present=False)
-    return f"{node.name} has joined the cluster" + (", in place of the member that lost its disk" if known else "")
+    return f"{node.name} has joined the cluster" + (", in place of the member that lost its disk" if old_member else "")
 
 
-def _begin(data: Path, node: NodeSettings, first: First, unfinished: Path) -> str:
+def _bootstrap(data: Path, node: NodeSettings, first: FirstPodOptions, unfinished: Path) -> str:
     """Restore the cluster or create one, unless this pod must wait."""
-    if (found := backups.chosen(first.values, first.key_file)) is not None:
+    if (archive := backups.select_archive(first.values, first.key_file)) is not None:
         _require_empty(data)
         _mark(unfinished, present=True)
-        told = backups.restore(found, first.key_file, data, node, first.values.until_ns)
+        summary = backups.restore(archive, first.key_file, data, node, first.values.until_ns)
         _mark(unfinished, present=False)
-        return told
+        return summary
     if first.values.ticket or first.has_record:
-        why = "backup.restore is set" if first.values.ticket else "the ConfigMap keelfs-cluster says that there was one"
+        reason = "backup.restore is set" if first.values.ticket else "the ConfigMap keelfs-cluster says that there was one"
         raise ClientError(
             f"no other pod is ready, and {first.values.stores[0]} has no backups; check the chart's values store.url and "
-            f"backup.store. This pod starts no new cluster, because {why}"
+            f"backup.store. This pod starts no new cluster, because {reason}"
         )
     node_directory.found(data, node)
     return f"{node.name} is the first node of a new cluster"
@@ -90,7 +95,10 @@ def _require_empty(data: Path) -> None:
 
 
 def _mark(path: Path, *, present: bool) -> None:
-    """Create or remove a mark durably: one that came back after a power loss would cost the node its data."""
+    """Create or remove a marker file durably.
+
+    If a removed marker reappeared after a power loss, `prepare` would delete the node's data.
+    """
     if present:
         path.touch()
     else:

@@ -1,6 +1,7 @@
-"""The work of the chart's Job: the Secrets, the cluster's record, the first volume, the driver's grant, backups, Raft groups.
+"""The chart's setup Job.
 
-Every step may be repeated.
+It sets up the Secrets, the cluster's record, the first volume, the driver's grant, backups and Raft groups. Every step is
+idempotent.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ async def set_up(
     operator: str,
     groups: int = 1,
 ) -> None:
-    """Set up a cluster, or without `volume` only its Secrets and record. `operator`: a client, or "". Raises ClientError."""
+    """Set up a cluster. If `volume` is empty, set up only its Secrets and its record.
+
+    `operator` is the name of a client that gets the operator role, or "". Raises ClientError.
+    """
     kubernetes = api.Api.connect("setup")
     try:
         secrets = await _write_secrets(kubernetes, issuing.WantedSecrets(kubernetes.namespace, replicas, clients, days))
@@ -71,17 +75,17 @@ async def set_up(
         await kubernetes.close()
 
 
-async def _write_secrets(kubernetes: api.Api, wanted: issuing.WantedSecrets) -> issuing.Secrets:
-    objects = {name: found for name in wanted.secrets if (found := await kubernetes.get(api.SECRET, name, wanted.namespace))}
-    existing = {name: secret.values(found) for name, found in objects.items()}
+async def _write_secrets(kubernetes: api.Api, spec: issuing.WantedSecrets) -> issuing.Secrets:
+    objects = {name: manifest for name in spec.secrets if (manifest := await kubernetes.get(api.SECRET, name, spec.namespace))}
+    existing = {name: secret.values(manifest) for name, manifest in objects.items()}
     try:
-        issued = issuing.issue(wanted, existing, time.time())
+        issued = issuing.issue(spec, existing, time.time())
     except CertificateError as error:
         raise ClientError(f"cannot issue certificates with the Secret {issuing.CA}: {error}") from error
     for name, values in issued.items():
         data = {"data": secret.encoded(values)}
         if name not in existing:
-            metadata = {"name": name, "namespace": wanted.namespace, "labels": {"app.kubernetes.io/name": "keelfs"}}
+            metadata = {"name": name, "namespace": spec.namespace, "labels": {"app.kubernetes.io/name": "keelfs"}}
             await kubernetes.create(api.SECRET, {"metadata": metadata} | data)
             say(f"created the Secret {name}")
         elif values != existing[name]:
@@ -97,28 +101,28 @@ def _cluster_id(cluster: AdminClient) -> str:
 
 async def _record(kubernetes: api.Api, cluster_id: str) -> None:
     data = {"data": {"id": cluster_id}}
-    if (found := await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace)) is None:
+    if (config_map := await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace)) is None:
         await kubernetes.create(api.CONFIG_MAP, {"metadata": {"name": RECORD, "namespace": kubernetes.namespace}} | data)
-    elif found | data != found:  # a restored cluster has another ID
-        await kubernetes.replace(api.CONFIG_MAP, found | data)
+    elif config_map | data != config_map:  # a restored cluster has another ID
+        await kubernetes.replace(api.CONFIG_MAP, config_map | data)
 
 
 async def set_up_backups(kubernetes: api.Api, cluster: AdminClient, volume: str, values: backups.Values) -> None:
-    """Turn backups on. The Secret has the recovery key before the cluster learns it. Raises ClientError."""
+    """Enable backups. The recovery key is saved in the Secret before the cluster receives it. Raises ClientError."""
     await asyncio.to_thread(_make_stores, values.stores[:1], volume)
     await asyncio.to_thread(backups.turn_on, cluster, values, await backups.recovery_key(kubernetes, cluster))
 
 
 def _make_stores(urls: Sequence[str], volume: str) -> None:
-    """Create and check the store of the backups, and that of the volume if it follows."""
-    with _advising():
+    """Create and check the backup store `urls[0]` and, if given, the volume's store `urls[1]`."""
+    with _with_store_advice():
         for url, prefix in zip(urls, (FOLDER, volume), strict=False):
             formatting.check_store(url, prefix)
 
 
 @contextmanager
-def _advising() -> Iterator[None]:
-    """Let an error of a store name the chart's values."""
+def _with_store_advice() -> Iterator[None]:
+    """Append advice about the chart's values to errors that an object store caused."""
     try:
         yield
     except ClientError as error:
@@ -129,45 +133,50 @@ def _advising() -> Iterator[None]:
 
 async def add_groups(kubernetes: api.Api, cluster: AdminClient, count: int) -> None:
     """Add Raft groups until the cluster has `count`. Raises ClientError, also if it has more."""
-    known = len(await asyncio.to_thread(cluster.groups, at_leader=True)) or 1
-    if known > count:
-        raise ClientError(f"the cluster has {known} Raft groups, but the pods have ports for {count}; set meta.groups={known}")
+    existing = len(await asyncio.to_thread(cluster.groups, at_leader=True)) or 1
+    if existing > count:
+        raise ClientError(
+            f"the cluster has {existing} Raft groups, but the pods have ports for {count}; set meta.groups={existing}"
+        )
     # An old pod could not serve a new group, and the new pods would wait for that group before they become ready.
-    until_s = time.monotonic() + _WAIT_S
-    while known < count and not _is_updated(await kubernetes.get(api.STATEFUL_SET, addresses.NAME, kubernetes.namespace)):
-        if time.monotonic() > until_s:
+    deadline_s = time.monotonic() + _WAIT_S
+    while existing < count and not _is_updated(await kubernetes.get(api.STATEFUL_SET, addresses.NAME, kubernetes.namespace)):
+        if time.monotonic() > deadline_s:
             raise ClientError(
                 f"the StatefulSet {addresses.NAME} still has old pods, so no Raft group was added; check its pods"
             )
         await asyncio.sleep(1)
-    if known < count:
+    if existing < count:
         await asyncio.to_thread(add_up_to, cluster, count)
         say(f"the cluster now has {count} Raft groups")
 
 
-def _is_updated(found: api.Json | None) -> bool:
-    if found is None:
+def _is_updated(stateful_set: api.Json | None) -> bool:
+    if stateful_set is None:
         return False
-    status = found.get("status", {})
-    is_seen = status.get("observedGeneration") == found["metadata"]["generation"]
-    return bool(is_seen and status.get("updatedReplicas") == found["spec"]["replicas"])
+    status = stateful_set.get("status", {})
+    is_observed = status.get("observedGeneration") == stateful_set["metadata"]["generation"]
+    return bool(is_observed and status.get("updatedReplicas") == stateful_set["spec"]["replicas"])
 
 
 def _finalize(cluster: AdminClient) -> None:
-    """Finalize the format. The first volume would too, but not while a pod has joined and its server has yet to start."""
+    """Finalize the format, and retry while the cluster is busy.
+
+    Creating the first volume also finalizes it, but not while a pod has joined whose server has not started yet.
+    """
     patiently(cluster.finalize, _WAIT_S, errno=errno.EBUSY, tell=lambda error: say(f"waiting: {error}"))
 
 
 def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
     """Create or update the volume, and give the driver its grant. Raises ClientError."""
-    with _advising():
+    with _with_store_advice():
         if formatting.find_volume(cluster, name) is not None:
             changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
-            store_owner.take_ownership_at(cluster, changed)  # an earlier run may have ended before this step
+            store_owner.take_ownership_at(cluster, changed)  # an earlier run may have been interrupted before this step
         else:
             if not cluster.volumes():
                 _finalize(cluster)
             formatting.create_volume(cluster, name, settings, owner=(0, 0))
-    if not any(grants.decode(one).volume == name for one in cluster.grants(issuing.DRIVER_IDENTITY).grants_json):
+    if not any(grants.decode(grant_json).volume == name for grant_json in cluster.grants(issuing.DRIVER_IDENTITY).grants_json):
         cluster.add_grant(grants.encode(Grant(issuing.DRIVER_IDENTITY, Role.MOUNT, name, quotas=True)))
     say(f"volume {name} is ready")

@@ -27,7 +27,10 @@ def require_path(path: str) -> str:
 
 
 def target_path(host: Host, path: str) -> str:
-    """Check a target path, and return it as the mount table shows it. Resolving its last name would touch the mount."""
+    """Validate a target path, and return it as the mount table shows it.
+
+    The last component is not resolved, because that would access the mount.
+    """
     parent, name = os.path.split(require_path(path))
     real, pods = os.path.join(os.path.realpath(parent), name), os.path.realpath(host.kubelet_dir / "pods")
     if not real.startswith(f"{pods}/"):
@@ -36,8 +39,8 @@ def target_path(host: Host, path: str) -> str:
 
 
 def access_mode(capability: csi.VolumeCapability) -> int:
-    if why := unsupported(capability):
-        raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+    if problem := unsupported(capability):
+        raise CsiError(StatusCode.FAILED_PRECONDITION, problem)
     return capability.access_mode.mode
 
 
@@ -50,7 +53,10 @@ def group(capability: csi.VolumeCapability) -> int | None:
 
 
 def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountRecord, Staged]:
-    """The mount, and the volume's place in it. Volumes share a mount only if their Secrets, settings and options are equal."""
+    """Return the record of the mount that a volume needs, and the volume's location in that mount.
+
+    Volumes share a mount only if their Secrets, settings and options are equal.
+    """
     if len(request.volume_id) > _VOLUME_ID_MAX:
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the volume ID is longer than {_VOLUME_ID_MAX} characters")
     mode, attributes = access_mode(request.volume_capability), VolumeAttributes.parse(request.volume_context)
@@ -62,8 +68,8 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountReco
     options += ("ro",) if mode in READ_ONLY_MODES else ()
     path = {"claim": attributes.path, "class": attributes.directory, "volume": ""}[sharing]
     handle = request.volume_id if sharing == "claim" else ""
-    of_pod = {name: value for name, value in settings.items() if not name.startswith("warmup")}
-    key = digest(handle, attributes.volume, path, of_pod, options, dict(request.secrets), *attributes.attached)
+    pod_settings = {name: value for name, value in settings.items() if not name.startswith("warmup")}
+    key = digest(handle, attributes.volume, path, pod_settings, options, dict(request.secrets), *attributes.attached)
     owner = digest(handle) if handle else key
     record = NodeMountRecord(
         key=key,
@@ -71,9 +77,9 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountReco
         volume=attributes.volume,
         path=path,
         handle=handle,
-        settings=of_pod,
+        settings=pod_settings,
         options=[*options],
         attached=attributes.attached,
     )
-    below = attributes.path.removeprefix(path).lstrip("/")
-    return record, Staged(staging_path=require_path(request.staging_target_path), mode=mode, path=below)
+    subpath = attributes.path.removeprefix(path).lstrip("/")
+    return record, Staged(staging_path=require_path(request.staging_target_path), mode=mode, path=subpath)

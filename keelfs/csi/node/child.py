@@ -1,4 +1,4 @@
-"""The system calls that wait for a mount's answer. This file runs as a program, once for each call (child_calls.py).
+"""System calls that can block on a mount. This file runs as a program, once for each call (child_calls.py).
 
 A process that holds a FUSE descriptor must not wait for that mount, because it could then not even exit. This program holds
 none. It runs as root on a file system that tenants control, so it follows no symbolic link below `root`. It imports only the
@@ -31,8 +31,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def bind(root: str, path: str, target: str, read_only: bool) -> None:
-    """Mount a directory on `target` in one step, so that it is never writable by mistake. The new mount is no peer of the
-    others: a mount on top of it would otherwise appear on top of all of them."""
+    """Bind-mount a directory on `target` atomically, so that a read-only bind is never writable.
+
+    The new mount has private propagation. Otherwise a mount on top of it would also appear on top of all other binds.
+    """
     tree = _syscall(_OPEN_TREE, _open(root, path, os.O_PATH), b"", _AT_EMPTY_PATH | _OPEN_TREE_CLONE)
     attributes = bytes((ctypes.c_uint64 * 4)(_MOUNT_ATTR_RDONLY if read_only else 0, 0, _MS_PRIVATE, 0))
     _syscall(_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, attributes, len(attributes))
@@ -51,25 +53,28 @@ def remove(target: str) -> None:
 
 def usage(root: str, path: str) -> list[int]:
     """Total, used and available bytes, then the same for inodes."""
-    found = os.fstatvfs(_open(root, path, os.O_PATH))
-    blocks = (found.f_blocks, found.f_blocks - found.f_bfree, found.f_bavail)
-    return [*(count * found.f_frsize for count in blocks), found.f_files, found.f_files - found.f_ffree, found.f_ffree]
+    stats = os.fstatvfs(_open(root, path, os.O_PATH))
+    blocks = (stats.f_blocks, stats.f_blocks - stats.f_bfree, stats.f_bavail)
+    return [*(count * stats.f_frsize for count in blocks), stats.f_files, stats.f_files - stats.f_ffree, stats.f_ffree]
 
 
 def give_to_group(root: str, path: str, group: int, replace: bool) -> None:
-    """Give a directory to a group, which new files then inherit. Without `replace`, only if it still has the group of root."""
+    """Change a directory's group, and set the setgid bit so that new files inherit it.
+
+    Unless `replace` is set, a directory that already has another group than root's is left unchanged.
+    """
     directory = _open(root, path, os.O_RDONLY | os.O_DIRECTORY)
-    found = os.fstat(directory)
-    if found.st_gid != group:
-        if found.st_gid != 0 and not replace:
+    info = os.fstat(directory)
+    if info.st_gid != group:
+        if info.st_gid != 0 and not replace:
             return
         os.fchown(directory, -1, group)
-    if found.st_mode & _GROUP_ACCESS != _GROUP_ACCESS:
-        os.fchmod(directory, stat.S_IMODE(found.st_mode) | _GROUP_ACCESS)
+    if info.st_mode & _GROUP_ACCESS != _GROUP_ACCESS:
+        os.fchmod(directory, stat.S_IMODE(info.st_mode) | _GROUP_ACCESS)
 
 
 def warm(root: str, paths: list[str]) -> int:
-    """Cache these files, and all below these directories. Returns the number of bytes. Skips what it cannot read."""
+    """Load files and directory trees into the cache, and return their size in bytes. Unreadable files are skipped."""
     total = 0
     for path in paths:
         with contextlib.suppress(OSError):
@@ -79,32 +84,38 @@ def warm(root: str, paths: list[str]) -> int:
 
 
 def _read(directory: int, name: str, depth: int) -> int:
-    """Warm up a file or tree, and return its bytes. os.fwalk would open a link's target, which may be a device."""
+    """Warm up a file or tree, and return its size in bytes.
+
+    This does not use os.fwalk, which would open the target of a symbolic link, possibly a device.
+    """
     total = 0
     with contextlib.suppress(OSError):
         file = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
         try:
-            found = os.fstat(file)
-            if stat.S_ISDIR(found.st_mode) and depth:
-                total = sum(_read(file, one, depth - 1) for one in os.listdir(file))
-            elif stat.S_ISREG(found.st_mode):
-                total = _cache(file, found)
-                if found.st_size >= _COPY_BYTES_MIN:
-                    os.getxattr(file, _FINISH)  # a mount with passthrough answers when the file has its copy
+            info = os.fstat(file)
+            if stat.S_ISDIR(info.st_mode) and depth:
+                total = sum(_read(file, child, depth - 1) for child in os.listdir(file))
+            elif stat.S_ISREG(info.st_mode):
+                total = _cache(file, info)
+                if info.st_size >= _COPY_BYTES_MIN:
+                    os.getxattr(file, _FINISH)  # with passthrough, this waits until the local copy is complete
         finally:
             os.close(file)
     return total
 
 
-def _cache(file: int, found: os.stat_result) -> int:
-    if _PIECE_BYTES < found.st_size <= 512 * found.st_blocks and _fetch(file, found.st_size):
-        return found.st_size
+def _cache(file: int, info: os.stat_result) -> int:
+    if _PIECE_BYTES < info.st_size <= 512 * info.st_blocks and _fetch(file, info.st_size):
+        return info.st_size
     return sum(map(len, iter(lambda: os.read(file, _READ_BYTES), b"")))
 
 
 def _fetch(file: int, size: int) -> bool:
-    """Let the mount load a large file into its cache, as `keelfs warmup` does. False: it cannot, so read the file. Small files
-    are always read, which makes the mount prefetch their directory."""
+    """Ask the mount to load a large file into its cache, as `keelfs warmup` does.
+
+    Returns False if the mount cannot, and the caller then reads the file. Small files are always read, which makes the mount
+    prefetch their directory.
+    """
     from concurrent.futures import ThreadPoolExecutor  # here: the other calls start faster without it
 
     with contextlib.suppress(OSError), ThreadPoolExecutor(_FETCHES) as threads:
@@ -116,7 +127,7 @@ def _fetch(file: int, size: int) -> bool:
 
 
 def _open(root: str, path: str, flags: int) -> int:
-    """A directory below `root`. The descriptors on the way stay open until this program ends."""
+    """Open a directory below `root`. The descriptors of its ancestors stay open until this program exits."""
     directory = os.open(root, flags | os.O_DIRECTORY)
     for name in filter(None, path.split("/")):
         if name == "..":
@@ -126,7 +137,7 @@ def _open(root: str, path: str, flags: int) -> int:
 
 
 def _syscall(*arguments: int | bytes) -> int:
-    result: int = _libc.syscall(*(ctypes.c_long(one) if isinstance(one, int) else one for one in arguments))
+    result: int = _libc.syscall(*(ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments))
     if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, "the node needs Linux 5.12 or later" if code == errno.ENOSYS else os.strerror(code))

@@ -1,4 +1,4 @@
-"""Runs the calls of child.py, each in a process of its own and for a limited time."""
+"""Runs each call of child.py in a separate process, with a timeout."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _running = BackgroundTasks(awaited=True)
 
 
 class ChildCall:
-    """A call in progress. Its process is killed after `limit_s`, but cannot exit while a mount sits on its request."""
+    """A call in progress. Its process is killed after `limit_s`, but cannot exit until the mount has answered its request."""
 
     def __init__(self, function: Callable[..., Any], *arguments: object, limit_s: float = LIMIT_S) -> None:
         self._limit_s = limit_s
@@ -32,20 +32,20 @@ class ChildCall:
         return self._task.done()
 
     async def result(self) -> Any:
-        """Wait for the call's result. Raises ClientError with the call's errno; ETIMEDOUT at the limit."""
+        """Wait for the call's result. Raises ClientError with the call's errno, or with ETIMEDOUT after the timeout."""
         await asyncio.wait([self._task], timeout=self._limit_s)
         answer = self._task.result() if self._task.done() else {}
         if "result" in answer:
             return answer["result"]
-        why = answer.get("error", f"the mount did not answer within {self._limit_s:g} s")
+        message = answer.get("error", f"the mount did not answer within {self._limit_s:g} s")
         code = answer.get("errno", errno.ETIMEDOUT)
-        raise ClientError(why, errno=code, exit_code=ExitCode.NO_VOLUME if code == errno.ENOENT else ExitCode.UNAVAILABLE)
+        raise ClientError(message, errno=code, exit_code=ExitCode.NO_VOLUME if code == errno.ENOENT else ExitCode.UNAVAILABLE)
 
     async def _run(self, name: str, arguments: str) -> Any:
-        pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+        pipe, devnull = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
         try:
             process = await asyncio.create_subprocess_exec(
-                sys.executable, "-I", "-S", child.__file__, name, arguments, stdin=nothing, stdout=pipe, stderr=nothing
+                sys.executable, "-I", "-S", child.__file__, name, arguments, stdin=devnull, stdout=pipe, stderr=devnull
             )
         except OSError as error:
             return {"errno": errno.EAGAIN, "error": f"the driver cannot start a process: {error.strerror}"}

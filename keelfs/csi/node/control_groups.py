@@ -12,7 +12,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-#: As the node's first process sees it. The node plugin is privileged, and shares the node's process numbers.
+#: The cgroup root as the node's PID 1 sees it. The node plugin is privileged, and shares the node's PID namespace.
 ROOT: Final = Path("/proc/1/root/sys/fs/cgroup")
 
 #: The values that the kubelet writes for a request of four cores, in v2 and v1.
@@ -29,19 +29,19 @@ _OOM_KILLS: Final = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 
 
 class PodGroup:
-    """A pod's control group. A group that does not exist yet, or no longer, is no error."""
+    """A pod's control group. The methods tolerate a group that does not exist yet or has been removed."""
 
     def __init__(self, root: Path, uid: str) -> None:
         self._cpu_root, self._memory_root = (root / name if os.path.isdir(root / name) else root for name in ("cpu", "memory"))
         self._name = f"*pod{re.sub('[^0-9a-f]', '?', uid)}*" if uid else ""  # systemd writes _ for -
-        self._path: Path | None = None  # below the roots
+        self._path: Path | None = None  # relative to both roots
 
     def raise_weight(self) -> bool:
         """Give the pod the CPU weight of four cores, unless it has more. Returns whether it has that weight now."""
         if self._path is None and self._name:
-            found = (path for parent in _PARENTS for path in self._cpu_root.glob(f"{parent}/{self._name}"))
+            candidates = (path for parent in _PARENTS for path in self._cpu_root.glob(f"{parent}/{self._name}"))
             with contextlib.suppress(OSError, StopIteration):
-                self._path = next(found).relative_to(self._cpu_root)
+                self._path = next(candidates).relative_to(self._cpu_root)
         for name, weight in _WEIGHTS.items() if self._path else ():
             with contextlib.suppress(OSError), open(f"{self._cpu_root}/{self._path}/{name}", "r+b", buffering=0) as file:
                 if int(file.read()) < weight:
@@ -51,7 +51,7 @@ class PodGroup:
         return False
 
     def oom_kills(self) -> int:
-        """How many of its processes the kernel has killed for lack of memory. In v1, those of ended containers are missing."""
+        """Return the number of OOM kills in the pod. With cgroup v1, containers that have exited are not counted."""
         if self._path is None:
             return 0
         count, group = 0, self._memory_root / self._path

@@ -70,7 +70,11 @@ class Credentials:
     def expires_s(self, host: Host, record: NodeMountRecord) -> float:
         """The certificate's expiry, in seconds since the epoch. Raises ClientError."""
         token = self.token(host, record)
-        return min(one.not_valid_after_utc.timestamp() for one in tokens.parse(token).chain) if token else float("inf")
+        return (
+            min(certificate.not_valid_after_utc.timestamp() for certificate in tokens.parse(token).chain)
+            if token
+            else float("inf")
+        )
 
     async def terms(self, host: Host, record: NodeMountRecord) -> Terms:
         """Ask the servers what the grant allows in the mount's directory, and check the volume's key. Raises ClientError."""
@@ -81,21 +85,21 @@ class Credentials:
             try:
                 meta = await MetaClient.connect(url, f"{host.name} (CSI driver)", access=access)
             except ClientError as error:
-                if isinstance(error, BelowJunction) and (there := error.follow(url)):
-                    wanted = f'`volume: {there.volume}` and `path: "{there.subdir.decode(errors="replace")}"`'
-                    why = f"the path {record.path!r} is in an attached volume; in the PersistentVolume, set {wanted}"
-                    raise ClientError(why, exit_code=ExitCode.USAGE) from error
+                if isinstance(error, BelowJunction) and (target := error.follow(url)):
+                    attributes = f'`volume: {target.volume}` and `path: "{target.subdir.decode(errors="replace")}"`'
+                    message = f"the path {record.path!r} is in an attached volume; in the PersistentVolume, set {attributes}"
+                    raise ClientError(message, exit_code=ExitCode.USAGE) from error
                 advice = "Check the node-stage Secret of the StorageClass or PersistentVolume, and its grant"
                 if error.exit_code == ExitCode.UNAVAILABLE:
                     advice = "Check the metadata pods, `servers` in the node-stage Secret, and network policies"
-                why = f"{str(error).rstrip('.')}. {advice}"
-                raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
+                message = f"{str(error).rstrip('.')}. {advice}"
+                raise ClientError(message, exit_code=error.exit_code, errno=error.errno) from error
             await meta.close()
         self.secret.require_key(meta.settings.encryption)
         return meta.terms
 
     def write_for_pod(self, state: StateDir, key_dir: Path, host: Host, record: NodeMountRecord) -> None:
-        """Write a new token, and what else the mount pod needs. Raises ClientError and OSError."""
+        """Write a new token, the CA, the store's keys and the volume key for the mount pod. Raises ClientError and OSError."""
         keys = [f"{name.lower()}={value}\n" for name, value in self.secret.store_variables if name != "AWS_DEFAULT_REGION"]
         state.put(STORE_KEYS, "".join(["[default]\n", *keys]))
         state.put(CA, self.secret.public_ca)

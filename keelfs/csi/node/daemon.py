@@ -1,4 +1,4 @@
-"""The process of the CSI node plugin. When it ends, the mounts stay: their pods hold the descriptors."""
+"""The process of the CSI node plugin. The mounts outlive it, because their pods hold the FUSE descriptors."""
 
 from __future__ import annotations
 
@@ -17,18 +17,25 @@ from keelfs.csi.node.service import NodeService
 from keelfs.csi.serving import serving
 from keelfs.protos import csi_pb2_grpc
 
-_AGAIN_S: Final = 30.0
+_RETRY_MAX_S: Final = 30.0
 
 _log = get_logger(__name__)
 
 
 @contextlib.asynccontextmanager
 async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = "", pod_uid: str = "") -> AsyncIterator[None]:
-    """Serve PLUGIN_DIR/csi.sock. It starts without the API server, and has the spare descriptors on entry.
-    `topology_keys`: the labels that say where the node is. `metrics`: as for `serving`. `pod_uid`: of the node plugin's pod.
-    Raises ClientError."""
-    mounts, times, own_group = Mounts(host), host.times, PodGroup(host.cgroup_root, pod_uid)
-    service, endpoint = NodeService(host, mounts, topology_keys), host.plugin_dir / "csi.sock"
+    """Serve PLUGIN_DIR/csi.sock while the context is open. Raises ClientError.
+
+    Startup does not need the API server. The spare FUSE descriptors have been fetched when the context is entered.
+
+    `topology_keys` are the labels that describe the node's location. `metrics` is passed to `serving`. `pod_uid` is the UID of
+    the node plugin's own pod.
+    """
+    mounts = Mounts(host)
+    times = host.times
+    own_group = PodGroup(host.cgroup_root, pod_uid)
+    service = NodeService(host, mounts, topology_keys)
+    endpoint = host.plugin_dir / "csi.sock"
     try:
         mounts.load()
     except OSError as error:
@@ -62,16 +69,17 @@ async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = 
 
 
 async def _repeat(job: Callable[[], Awaitable[None]], every_s: float) -> None:
-    """Run a job again and again, and log its errors. The pauses vary, so that thousands of nodes do not ask at once."""
-    known, failures = "", 0
+    """Run a job periodically, and log its errors. Jitter keeps thousands of nodes from sending requests at the same time."""
+    last_error, failures = "", 0
     while True:
         try:
             await job()
-            known, failures = "", 0
+            last_error, failures = "", 0
         except Exception as error:
-            if str(error) != known:
+            if str(error) != last_error:
                 _log.error(
                     "a periodic job failed", job=job.__name__, why=str(error), exc_info=not isinstance(error, ClientError)
                 )
-            known, failures = str(error), failures + 1
-        await asyncio.sleep((min(_AGAIN_S, 2.0 * failures) if failures else every_s) * CHANCE.uniform(0.9, 1.1))
+            last_error, failures = str(error), failures + 1
+        delay_s = min(_RETRY_MAX_S, 2.0 * failures) if failures else every_s
+        await asyncio.sleep(delay_s * CHANCE.uniform(0.9, 1.1))

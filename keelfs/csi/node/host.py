@@ -1,4 +1,4 @@
-"""The node: its directories, its settings, and its way to Kubernetes. All mounts share this."""
+"""The state that all mounts of a node share: its directories, its settings and its Kubernetes client."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ _UPGRADE_EVERY_S: Final = 3.0
 class Times:
     """The node plugin's timeouts and intervals, in seconds."""
 
-    stage_s: float = 45.0  # a call waits for a mount pod. The kubelet gives up after 120 s
-    unstage_s: float = 20.0  # a call waits until the data is stored; the mount then goes on alone
-    unclaimed_s: float = 300.0  # a mount that never became ready waits for another call
-    abandon_s: float = 300.0  # a mount without users waits for a pod that stores its data
-    report_s: float = 30.0  # a problem lasts before the application pods get an event
-    usage_s: float = 10.0  # a mount has to report its usage, which is then reused for as long
-    settings_s: float = 2.0  # between looks at the settings file
+    stage_s: float = 45.0  # how long a call waits for a mount pod; the kubelet times out after 120 s
+    unstage_s: float = 20.0  # how long a call waits for data to be stored; the mount then continues in the background
+    unclaimed_s: float = 300.0  # how long a mount that never became ready waits for another call
+    abandon_s: float = 300.0  # how long a mount without users waits for a pod that stores its data
+    report_s: float = 30.0  # how long a problem lasts before the application pods get an event
+    usage_s: float = 10.0  # the timeout for reading a mount's usage, and how long the result is cached
+    settings_s: float = 2.0  # between checks of the settings file
     maintenance_s: float = 3600.0  # between renewals of tokens, and searches for leftovers
-    token_s: int = 24 * 3600  # so a mount outlasts a driver that is away for most of a day
+    token_s: int = 24 * 3600  # the lifetime of a token, so that a mount survives a driver outage of most of a day
 
 
 @dataclass(slots=True)
@@ -56,26 +56,35 @@ class Host:
         return self.kubelet_dir / "plugins" / DRIVER
 
     def volume_key_dir(self, mount_id: str) -> Path:
-        """Where a mount pod finds the key of its volume. Its state directory is on a disk, next to the encrypted data."""
+        """Return the directory in which a mount pod finds its volume key.
+
+        The state directory is not used for this, because it is on disk, next to the encrypted data.
+        """
         return self.key_dir / f"{mount_id}.pod"
 
     async def read_settings(self) -> None:
-        """Read the file and the node's labels, if the file has changed. Raises ClientError, and then keeps the old settings."""
+        """Reload the settings and the node's labels if the settings file has changed.
+
+        Raises ClientError, in which case the old settings stay in effect.
+        """
         try:
             text = self.settings_file.read_bytes()
         except OSError as error:
             raise ClientError(f"cannot read {self.settings_file}: {error.strerror}", exit_code=ExitCode.USAGE) from None
         if text != self._text:
-            PluginSettings.parse(text, {})  # a wrong file costs no request
+            PluginSettings.parse(text, {})  # validate first, so that an invalid file causes no API request
             labels = (await self.cluster.node()).get("labels", {})
             self.settings, self.labels, self._text = PluginSettings.parse(text, labels), labels, text
 
     async def forget_labels(self) -> None:
-        """Let the next `read_settings` ask for the node's labels again."""
+        """Make the next `read_settings` fetch the node's labels again."""
         self._text = None
 
     def may_upgrade(self) -> bool:
-        """Take the next turn to upgrade a mount, if it is due. Mounts take turns, as each needs two pods for a moment."""
+        """Return whether a mount may upgrade now, and if so, delay the next upgrade.
+
+        Upgrades are staggered, because each briefly needs two pods.
+        """
         if time.monotonic() < self._upgrade_s:
             return False
         self._upgrade_s = time.monotonic() + _UPGRADE_EVERY_S

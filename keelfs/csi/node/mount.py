@@ -1,4 +1,4 @@
-"""One mount of the node, from mount(2) to the removal of its directory. A task keeps it as its record says.
+"""One mount of the node, from mount(2) to the removal of its directory. A task reconciles it with its record.
 
     PLUGIN_DIR/mounts/ID/record.json
     PLUGIN_DIR/mounts/ID/mnt            the mount; application pods get binds of it
@@ -63,15 +63,15 @@ class NodeMount:
         self.home = home
         self.mountpoint = str(home / "mnt")
         self.credentials = Credentials.load(host.key_dir / home.name)
-        self.spare_sought = asyncio.Event()  # the spare descriptor is here, or no holder had one
+        self.spare_sought = asyncio.Event()  # set after the first attempt to fetch the spare descriptor
         self._host = host
         self._key_dir = host.volume_key_dir(home.name)
         has_passthrough = any(word.startswith("passthrough=") for word in record.options)
         self._state = StateDir(home / "state", record.user, has_passthrough=has_passthrough)
         self._pods = PodReconciler(host, record, self._state, self.save)
         self._mounted = mount_table.mounted_at(self.mountpoint)
-        self._must_rebind = bool(self._mounted)  # a predecessor may have died in the middle
-        self._wanted: tuple[object, Json, str] | None = None
+        self._must_rebind = bool(self._mounted)  # the previous plugin process may have died while rebinding
+        self._desired_pod: tuple[object, Json, str] | None = None
         self._probe: ChildCall | None = None
         self._error = ""
         self._served_s = self._used_s = time.monotonic()  # when it last served, and last had a volume
@@ -88,14 +88,14 @@ class NodeMount:
             credentials.write_for_pod(self._state, self._key_dir, self._host, self.record)
 
     async def adopt(self, offered: Credentials) -> None:
-        """Change to a rotated Secret. Raises ClientError if the mount could not go on with it."""
-        host, record, own = self._host, self.record, self.credentials
-        if offered != own:
-            if own is not None and offered.identity(host, record) != own.identity(host, record):
-                why = (
+        """Switch to a rotated Secret. Raises ClientError if the mount cannot work with it."""
+        host, record, current = self._host, self.record, self.credentials
+        if offered != current:
+            if current is not None and offered.identity(host, record) != current.identity(host, record):
+                message = (
                     "its certificate has another name, which a running mount cannot take; restart the pods that use the volume"
                 )
-                raise ClientError(why)
+                raise ClientError(message)
             await offered.terms(host, record)
             if record.volumes:
                 self.use(offered)
@@ -105,31 +105,31 @@ class NodeMount:
         return self._mounted is not None and self._state.status().state is HolderState.SERVING and self._state.has_holder()
 
     def problem(self) -> str:
-        """Why the mount does not serve, and what to do; empty if it serves."""
+        """Return why the mount is not serving and what to do about it, or "" if it is serving."""
         if self.is_serving:
             return ""
-        said = "".join(letter if letter.isprintable() else " " for letter in abridged(self._state.status().error, 600))
-        where = f"{self.record.pod} -n {self._host.cluster.namespace}"
+        mount_error = "".join(letter if letter.isprintable() else " " for letter in abridged(self._state.status().error, 600))
+        pod_reference = f"{self.record.pod} -n {self._host.cluster.namespace}"
         return (
             self._error
-            or (said and not self._pods.suffers(Cause.OUT_OF_MEMORY) and f"the mount failed: {said}")
+            or (mount_error and not self._pods.has_failure(Cause.OUT_OF_MEMORY) and f"the mount failed: {mount_error}")
             or self._pods.message
-            or f"the mount pod is starting; see kubectl describe pod {where}"
+            or f"the mount pod is starting; see kubectl describe pod {pod_reference}"
         )
 
     async def serving(self, limit_s: float) -> None:
-        """Wait until the mount serves. Raises ClientError at the limit, and earlier if the reason is known."""
+        """Wait until the mount serves. Raises ClientError after `limit_s`, or earlier if its start is known to have failed."""
         deadline_s = time.monotonic() + limit_s
         while not self.is_serving:
-            has_failed = self._error or self._pods.trouble or self._state.status().state is HolderState.FAILED
+            has_failed = self._error or self._pods.failure or self._state.status().state is HolderState.FAILED
             if time.monotonic() > deadline_s or (has_failed and not self.record.served):
                 raise ClientError(self.problem(), exit_code=ExitCode.UNAVAILABLE)
             await asyncio.sleep(_BUSY_TICK_S / 4)
         self._note_serving()
 
     def is_bound(self, target: str) -> bool:
-        found = mount_table.mounted_at(target)
-        return found is not None and self._mounted is not None and found.device == self._mounted.device
+        bound = mount_table.mounted_at(target)
+        return bound is not None and self._mounted is not None and bound.device == self._mounted.device
 
     async def bind(self, staged: Staged, target: str) -> None:
         """Bind a staged volume to one of its targets, unless it is bound already. Raises ClientError."""
@@ -137,14 +137,14 @@ class NodeMount:
             await ChildCall(child.bind, self.mountpoint, staged.path, target, staged.targets[target].read_only).result()
 
     async def warn(self, reason: str, message: str) -> None:
-        """Give each application pod an event."""
+        """Log a warning, and post it as an event on each application pod."""
         _log.warning(message, reason=reason, mount=self.home.name)
         pods = [target.pod for staged in self.record.volumes.values() for target in staged.targets.values()]
         for pod in filter(None, pods):
             await self._host.cluster.warn(pod, reason, message)
 
     async def run(self) -> None:
-        """Keep the mount alive while it has volumes. Then end it, and return."""
+        """Keep the mount alive while it has volumes. Then tear it down, and return."""
         try:
             while True:
                 pause_s = _TICK_S if self.record.volumes and self.record.served else _BUSY_TICK_S
@@ -168,7 +168,7 @@ class NodeMount:
             self._state.drop_spare()
 
     async def _step(self) -> bool:
-        """Do one round of upkeep, and return whether the mount has ended."""
+        """Run one round of reconciliation, and return whether the mount has been torn down."""
         try:
             if not self._state.has_spare:
                 await self._state.fetch_spare()
@@ -177,7 +177,7 @@ class NodeMount:
         if self.is_serving:
             self._note_serving()
         if not self.record.volumes:
-            return await self._end()
+            return await self._tear_down()
         self._used_s = time.monotonic()
         if self._mounted is None or await self._is_dead():
             await self._mount()
@@ -194,10 +194,10 @@ class NodeMount:
             kernel_mount.KernelMount(self.mountpoint, -1, self._mounted.device).set_read_ahead()
 
     async def _is_dead(self) -> bool:
-        """Whether the connection to the kernel has ended, so that no pod can take it over."""
+        """Whether the connection to the kernel is closed, so that no pod can take it over."""
         if self._state.has_spare:
             return self._state.is_disconnected
-        if self._probe is None or self._probe.has_ended:  # a mount that sits on the request keeps its process alive
+        if self._probe is None or self._probe.has_ended:  # a probe cannot exit until the mount answers it
             self._probe = ChildCall(child.usage, self.mountpoint, "", limit_s=_PROBE_S)
         try:
             await self._probe.result()
@@ -210,7 +210,7 @@ class NodeMount:
         self._mounted, record.served = None, False
         self.save()
         self._state.drop_spare()
-        if mount_table.mounted_at(self.mountpoint):  # a new mount does not wait for that process
+        if mount_table.mounted_at(self.mountpoint):  # a first mount skips the child process
             await ChildCall(child.remove, self.mountpoint).result()
         await self._pods.end()
         self._state.reset()
@@ -241,14 +241,14 @@ class NodeMount:
         if host.labels is None:
             raise ClientError("the driver has not read its settings and its Node yet; see its log")
         inputs = host.settings, secret
-        if self._wanted is None or self._wanted[0] != inputs:
+        if self._desired_pod is None or self._desired_pod[0] != inputs:
             pod = mount_pod.build(host, self.home.name, self.record, secret, self._state.path)
             caches.prepare(host.settings.for_mount(self.record.settings), self.record)
-            self._wanted = inputs, pod, mount_pod.digest_of(pod, secret)
-        known = self._pods.trouble
-        await self._pods.reconcile(*self._wanted[1:])
-        is_news = self._pods.trouble not in (None, known) and self.record.served
-        if is_news and (self._pods.suffers(Cause.OUT_OF_MEMORY) or not self.is_serving):
+            self._desired_pod = inputs, pod, mount_pod.digest_of(pod, secret)
+        previous_failure = self._pods.failure
+        await self._pods.reconcile(*self._desired_pod[1:])
+        is_new_failure = self._pods.failure not in (None, previous_failure) and self.record.served
+        if is_new_failure and (self._pods.has_failure(Cause.OUT_OF_MEMORY) or not self.is_serving):
             await self.warn("MountRestarted", self._pods.message)
 
     def _own_credentials(self) -> Credentials:
@@ -256,11 +256,16 @@ class NodeMount:
             raise ClientError("the driver has lost the volume's Secret; restart the kubelet, which then sends it again")
         return self.credentials
 
-    async def _end(self) -> bool:
-        """Unmount while a pod serves, and wait until it has stored everything. Returns whether all is done."""
+    async def _tear_down(self) -> bool:
+        """Take one step of the teardown, and return whether it is complete.
+
+        The mount is unmounted while a pod serves it, and is removed once that pod has stored all data.
+        """
         has_holder, state = self._state.has_holder(), self._state.status().state
         # The token is not renewed any more. Once it has expired, no pod can store anything.
-        awaits_capacity = self._pods.suffers(Cause.NO_CAPACITY) and time.monotonic() < self._used_s + self._host.times.token_s
+        awaits_capacity = (
+            self._pods.has_failure(Cause.NO_CAPACITY) and time.monotonic() < self._used_s + self._host.times.token_s
+        )
         if (has_holder and state is HolderState.SERVING) or awaits_capacity:
             self._served_s = time.monotonic()
         is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
@@ -285,16 +290,18 @@ class NodeMount:
         return True
 
     async def _report_problems(self) -> None:
-        """Tell the application pods about problems that last."""
+        """Post events about persistent problems on the application pods."""
         problem = self.problem()
-        upgrade = "" if problem else self._error or self._pods.message
-        found = {
+        upgrade_problem = "" if problem else self._error or self._pods.message
+        messages = {
             "MountUnavailable": problem and f"programs wait for the volume, because {problem}",
-            "MountUpgradeFailed": upgrade and f"the old mount pod goes on serving, because {upgrade}",
+            "MountUpgradeFailed": upgrade_problem and f"the old mount pod goes on serving, because {upgrade_problem}",
         }
         now_s, wait_s = time.monotonic(), self._host.times.report_s
-        self._reports_due_s = {reason: self._reports_due_s.get(reason, now_s + wait_s) for reason in found if found[reason]}
+        self._reports_due_s = {
+            reason: self._reports_due_s.get(reason, now_s + wait_s) for reason in messages if messages[reason]
+        }
         for reason, due_s in self._reports_due_s.items():
             if now_s >= due_s:
                 self._reports_due_s[reason] = now_s + 20 * wait_s
-                await self.warn(reason, found[reason])
+                await self.warn(reason, messages[reason])

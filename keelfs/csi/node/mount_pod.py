@@ -1,5 +1,7 @@
-"""A mount pod as an object of the API: how it is built, and what its status means. The chart's admission policy for the CSI
-node plugin allows exactly such pods."""
+"""Builds the manifest of a mount pod, and interprets its status.
+
+The chart's admission policy for the CSI node plugin allows only pods of this form.
+"""
 
 from __future__ import annotations
 
@@ -39,35 +41,35 @@ _OWN_NAME: Final = {"name": NAME_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath
 
 
 class Cause(enum.Enum):
-    NO_CAPACITY = enum.auto()  # the scheduler or the kubelet has refused the pod for lack of resources. That may pass
+    NO_CAPACITY = enum.auto()  # the scheduler or the kubelet has refused the pod for lack of resources, perhaps temporarily
     OUT_OF_MEMORY = enum.auto()
     OTHER = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
-    """Why a mount pod does not run or has restarted. `message` says that to the user, and what to do."""
+class PodFailure:
+    """The reason why a mount pod is not running or has restarted. `message` explains it to the user, with advice."""
 
     cause: Cause
     message: str
 
 
-OUT_OF_MEMORY: Final = Trouble(
+OUT_OF_MEMORY: Final = PodFailure(
     Cause.OUT_OF_MEMORY, "the mount pod has run out of memory (OOMKilled); raise mountMemoryLimit, or lower buffer_size"
 )
 _CONTAINER: Final = "mount"
-_PULL: Final = "check mountImage and the chart's imagePullSecrets"
-_FULL: Final = "delete a pod on this node, lower the mount's requests, or let claims share mounts with mountSharing"
+_PULL_ADVICE: Final = "check mountImage and the chart's imagePullSecrets"
+_NODE_FULL_ADVICE: Final = "delete a pod on this node, lower the mount's requests, or let claims share mounts with mountSharing"
 _REMEDIES: Final = {
-    **dict.fromkeys(("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"), _PULL),
+    **dict.fromkeys(("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"), _PULL_ADVICE),
     "StartError": "check that mountImage is an image of KeelFS",
-    **dict.fromkeys(("OutOfcpu", "OutOfmemory", "OutOfpods"), _FULL),
+    **dict.fromkeys(("OutOfcpu", "OutOfmemory", "OutOfpods"), _NODE_FULL_ADVICE),
     "Evicted": "the node lacks memory or disk space; set mountMemoryRequest, or lower cacheSize",
 }
 
 
 def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, state: Path) -> Json:
-    """The pod without its name. `state`: the state directory on the node. Raises ClientError."""
+    """Return the manifest of a mount pod, without a name. `state` is the state directory on the node. Raises ClientError."""
     settings = host.settings.for_mount(record.settings)
     volumes, volume_mounts = _volumes(settings, record, state, host.volume_key_dir(mount_id) if secret.volume_keys else None)
     annotations = {MOUNT_VOLUME: record.volume, MOUNT_PATH: record.path, MOUNT_HANDLE: record.handle}
@@ -90,7 +92,7 @@ def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, st
         },
         "volumeMounts": volume_mounts,
     }
-    here = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host.name]}]}
+    this_node = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [host.name]}]}
     user = {"runAsNonRoot": True, "runAsUser": record.user, "runAsGroup": record.user}
     group = {"fsGroup": _CACHE_GROUP, "fsGroupChangePolicy": "OnRootMismatch"} if settings.cache.startswith("pvc:") else {}
     pod = {
@@ -101,9 +103,11 @@ def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, st
         },
         "spec": {
             # With nodeName, the kubelet of a full node would reject the pod. The scheduler gives it the next free slot.
-            "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [here]}}},
+            "affinity": {
+                "nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [this_node]}}
+            },
             "hostPID": True,  # the mount reads its callers' groups in /proc, and releases those that are being killed
-            "restartPolicy": "OnFailure",  # the kubelet restarts it while the driver is away
+            "restartPolicy": "OnFailure",  # the kubelet restarts it while the driver is down
             "priorityClassName": host.settings.priority_class_name,
             "tolerations": [{"operator": "Exists"}],
             "terminationGracePeriodSeconds": _LEAVING_S + _STORING_S,
@@ -134,7 +138,7 @@ def _add_options(pod: Json, options: PodOptions) -> None:
 
 
 def digest_of(pod: Json, secret: Secret) -> str:
-    """A digest that changes when the mount needs another pod, or other keys of the bucket."""
+    """Return a digest that changes when the pod's manifest or the bucket's keys change."""
     return digest(pod["spec"], pod["metadata"]["labels"], pod["metadata"]["annotations"], secret.store_variables)
 
 
@@ -143,17 +147,18 @@ def _arguments(record: NodeMountRecord, secret: Secret, settings: MountSettings)
     access += [f"--key-file={_KEY}/{VOLUME_KEY}"] if secret.volume_keys else []
     size = "0" if settings.cache == "none" else settings.cache_size
     cache = [f"--cache-dir={_CACHE}", *([f"--cache-size={quantity(size)}"] if size else [])]
-    own = ["mount", str(secret.url(record.volume, record.path)), "/mnt", f"--state-dir={_STATE}", "--attach"]
-    # The next pod must find the copies that programs have open, and only a host path is both lasting and local.
+    command = ["mount", str(secret.url(record.volume, record.path)), "/mnt", f"--state-dir={_STATE}", "--attach"]
+    # With passthrough, the next pod must find the backing files that programs have open. Only a host path is both persistent
+    # and local.
     options = [word for word in record.options if settings.cache.startswith("hostPath:") or not word.startswith("passthrough=")]
-    return [*own, *access, *cache, *CsiMountOptions.parse(options).arguments()]
+    return [*command, *access, *cache, *CsiMountOptions.parse(options).arguments()]
 
 
 def _variables(secret: Secret) -> dict[str, str]:
     region = {name: value for name, value in secret.store_variables if name == "AWS_DEFAULT_REGION"}
     file = f"{_STATE}/{STORE_KEYS}"
-    others = {} if all(name.startswith("AWS_") for name, _ in secret.store_variables) else {KEYS_VARIABLE: file}
-    return {"HOME": "/tmp", "AWS_SHARED_CREDENTIALS_FILE": file, **others, **region}
+    non_aws_keys = {} if all(name.startswith("AWS_") for name, _ in secret.store_variables) else {KEYS_VARIABLE: file}
+    return {"HOME": "/tmp", "AWS_SHARED_CREDENTIALS_FILE": file, **non_aws_keys, **region}
 
 
 def _resources(settings: MountSettings) -> Json:
@@ -183,13 +188,13 @@ def _volumes(
 
 
 def _cache(settings: MountSettings, name: str) -> tuple[Json, Json]:
-    """The source of the volume, and its mount in the container."""
-    kind, _, where = settings.cache.partition(":")
+    """Return the cache's volume source and its volume mount."""
+    kind, _, location = settings.cache.partition(":")
     mounted = {"name": "cache", "mountPath": _CACHE}
     if kind == "hostPath":
-        return {"hostPath": {"path": f"{where}/{name}", "type": "Directory"}}, mounted
+        return {"hostPath": {"path": f"{location}/{name}", "type": "Directory"}}, mounted
     if kind == "pvc":
-        return {"persistentVolumeClaim": {"claimName": where}}, {**mounted, "subPath": name}
+        return {"persistentVolumeClaim": {"claimName": location}}, {**mounted, "subPath": name}
     return {"emptyDir": {}}, mounted
 
 
@@ -205,32 +210,36 @@ def needs_replacement(pod: Json) -> bool:
 
 
 def unschedulable(pod: Json) -> str:
-    """Why the scheduler cannot put the pod on its node; empty if it has not failed to."""
+    """Return why the scheduler cannot place the pod on its node, or "" if scheduling has not failed."""
     conditions = pod.get("status", {}).get("conditions", ())
-    return next((one.get("message", "no reason given") for one in conditions if one.get("reason") == "Unschedulable"), "")
+    return next(
+        (condition.get("message", "no reason given") for condition in conditions if condition.get("reason") == "Unschedulable"),
+        "",
+    )
 
 
-def trouble(pod: Json) -> Trouble | None:
+def failure(pod: Json) -> PodFailure | None:
     """The failure that the pod's status shows, if any."""
-    if why := unschedulable(pod):
-        return Trouble(Cause.NO_CAPACITY, f"the mount pod does not fit on its node ({why.partition('. ')[0][:300]}); {_FULL}")
-    container, where = _container(pod), f"{pod['metadata']['name']} -n {pod['metadata']['namespace']}"
+    if scheduler_message := unschedulable(pod):
+        summary = scheduler_message.partition(". ")[0][:300]
+        return PodFailure(Cause.NO_CAPACITY, f"the mount pod does not fit on its node ({summary}); {_NODE_FULL_ADVICE}")
+    container, pod_reference = _container(pod), f"{pod['metadata']['name']} -n {pod['metadata']['namespace']}"
     state = container.get("state", {})
     if "running" in state or state.get("waiting", {}).get("reason") == "CrashLoopBackOff":
         state = container.get("lastState", {})
-    found = state.get("waiting") or state.get("terminated") or {}
-    found = pod["status"] if pod.get("status", {}).get("reason") else found
-    reason = found.get("reason", "")
+    details = state.get("waiting") or state.get("terminated") or {}
+    details = pod["status"] if pod.get("status", {}).get("reason") else details
+    reason = details.get("reason", "")
     if reason in ("", "ContainerCreating", "PodInitializing", "Completed"):
         return None
     if reason == "OOMKilled":
         return OUT_OF_MEMORY
-    last_line = found.get("message", "").strip().rpartition("\n")[2][:300]
-    remedy = _REMEDIES.get(reason, f"see kubectl describe pod {where}")
+    last_line = details.get("message", "").strip().rpartition("\n")[2][:300]
+    remedy = _REMEDIES.get(reason, f"see kubectl describe pod {pod_reference}")
     cause = Cause.NO_CAPACITY if reason.startswith(("Evicted", "OutOf")) else Cause.OTHER
-    return Trouble(cause, f"the mount pod fails with {reason}{f' ({last_line})' if last_line else ''}; {remedy}")
+    return PodFailure(cause, f"the mount pod fails with {reason}{f' ({last_line})' if last_line else ''}; {remedy}")
 
 
 def _container(pod: Json) -> Json:
     """The status of the mount's own container. A webhook may have added others."""
-    return next((one for one in pod.get("status", {}).get("containerStatuses", ()) if one["name"] == _CONTAINER), {})
+    return next((status for status in pod.get("status", {}).get("containerStatuses", ()) if status["name"] == _CONTAINER), {})

@@ -30,7 +30,7 @@ _log = get_logger(__name__)
 
 
 class Mounts:
-    """All mounts on this node. Each runs in a task until it has ended."""
+    """All mounts on this node. Each runs in a task until it is torn down."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -42,7 +42,7 @@ class Mounts:
         return iter(list(self._tasks))
 
     def load(self) -> None:
-        """Continue with the mounts of a predecessor. Those that a reboot has taken away end. Raises OSError."""
+        """Resume the mounts of the previous plugin process. Mounts that a reboot has removed are torn down. Raises OSError."""
         self._directory.mkdir(0o700, parents=True, exist_ok=True)
         self._host.key_dir.mkdir(0o700, parents=True, exist_ok=True)
         for path in self._directory.glob(f"*/{RECORD}"):
@@ -57,17 +57,19 @@ class Mounts:
             self._start(mount)
 
     async def close(self) -> None:
-        """Leave the mounts to their pods."""
+        """Stop maintaining the mounts. Their pods keep serving them."""
         await cancel_all(self._tasks.values())
 
     def of(self, volume_id: str) -> NodeMount | None:
         return next((mount for mount in self if volume_id in mount.record.volumes), None)
 
-    def add(self, volume_id: str, staged: Staged, wanted: NodeMountRecord, credentials: Credentials) -> NodeMount:
-        """Let a volume use the mount with the key of `wanted`, which may be a new one. Raises ClientError and OSError."""
-        mount = next((one for one in self if one.record.key == wanted.key and one.record.volumes), None)
+    def add(self, volume_id: str, staged: Staged, record: NodeMountRecord, credentials: Credentials) -> NodeMount:
+        """Add a volume to the mount with the key of `record`, and create that mount if needed. Raises ClientError
+        and OSError.
+        """
+        mount = next((candidate for candidate in self if candidate.record.key == record.key and candidate.record.volumes), None)
         if mount is None:
-            mount = NodeMount(self._host, self._directory / secrets.token_hex(6), wanted)
+            mount = NodeMount(self._host, self._directory / secrets.token_hex(6), record)
             mount.home.mkdir(0o700)
             self._start(mount)
             mount.use(credentials)
@@ -76,7 +78,7 @@ class Mounts:
         return mount
 
     async def release(self, mount: NodeMount, volume_id: str, wait_s: float = 0.0) -> None:
-        """Remove a volume from its mount. After the last one the mount ends; wait for that at most `wait_s`."""
+        """Remove a volume from its mount. If it was the last volume, wait up to `wait_s` for the mount's teardown."""
         del mount.record.volumes[volume_id]
         mount.save()
         if not mount.record.volumes and wait_s:
@@ -88,30 +90,35 @@ class Mounts:
 
     async def renew_tokens(self) -> None:
         """Sign new tokens, with the current Secrets where the driver may read them."""
-        read: _Secrets = {}
-        self._secret_names = {key: name for key, name in self._secret_names.items() if key in {one.record.key for one in self}}
+        secret_cache: _Secrets = {}
+        self._secret_names = {
+            key: name for key, name in self._secret_names.items() if key in {mount.record.key for mount in self}
+        }
         for mount in self:
-            obstacle = await self._follow_secret(mount, read)
+            secret_error = await self._follow_secret(mount, secret_cache)
             try:
-                await self._renew(mount, obstacle)
+                await self._renew(mount, secret_error)
             except (ClientError, OSError) as error:
                 _log.error("cannot renew the token of a mount", mount=mount.home.name, why=str(error))
 
     async def renew_keys(self) -> None:
         """Read the Secrets of encrypted mounts that do not serve. After a rotation, a new worker needs the new key."""
-        read: _Secrets = {}
+        secret_cache: _Secrets = {}
         for mount in self:
             if mount.credentials is not None and mount.credentials.secret.volume_keys and not mount.is_serving:
-                await self._follow_secret(mount, read)
+                await self._follow_secret(mount, secret_cache)
 
-    async def _follow_secret(self, mount: NodeMount, read: _Secrets) -> str:
-        """Give a mount the current values of its Secret. Returns why it keeps the old ones, as the end of a sentence."""
+    async def _follow_secret(self, mount: NodeMount, secret_cache: _Secrets) -> str:
+        """Update a mount with the current values of its Secret.
+
+        If that fails, return the error as " (ERROR)", to be appended to a message. Otherwise return "".
+        """
         try:
             if (name := await self._secret_name(mount)) is not None:
-                if name not in read:
-                    read[name] = None  # after a refusal, too
-                    read[name] = await self._host.cluster.secret(*name)
-                if values := read[name]:
+                if name not in secret_cache:
+                    secret_cache[name] = None  # cache a failure too
+                    secret_cache[name] = await self._host.cluster.secret(*name)
+                if values := secret_cache[name]:
                     await mount.adopt(Credentials.parse(values))
         except (ClientError, OSError) as error:
             _log.info("keeping the old Secret of a mount", mount=mount.home.name, why=str(error))
@@ -119,19 +126,22 @@ class Mounts:
         return ""
 
     async def _secret_name(self, mount: NodeMount) -> tuple[str, str] | None:
-        """Find a mount's Secret, which CSI calls do not name, by a target path: it ends with PERSISTENT_VOLUME/mount."""
+        """Return the name and the namespace of a mount's Secret.
+
+        CSI calls do not name the Secret, so it is found through a target path, which ends with PERSISTENT_VOLUME/mount.
+        """
         target = next((target for staged in mount.record.volumes.values() for target in staged.targets), None)
         if mount.record.key not in self._secret_names and target is not None:
             self._secret_names[mount.record.key] = await self._host.cluster.secret_of(Path(target).parent.name)
         return self._secret_names.get(mount.record.key)
 
-    async def _renew(self, mount: NodeMount, obstacle: str) -> None:
+    async def _renew(self, mount: NodeMount, secret_error: str) -> None:
         if mount.credentials is None or not mount.record.volumes:
             return
         mount.use(mount.credentials)
         expires_s = mount.credentials.expires_s(self._host, mount.record)
         if expires_s < time.time() + WARN_BEFORE_S:
-            advice = f"Renew it in the node-stage Secret, and list that Secret in the chart's value node.secrets{obstacle}"
+            advice = f"Renew it in the node-stage Secret, and list that Secret in the chart's value node.secrets{secret_error}"
             await mount.warn(
                 "CertificateExpiring", f"the volume's certificate expires on {second_text(int(expires_s))}. {advice}"
             )
@@ -147,9 +157,9 @@ class Mounts:
                 await remove_tree(path)
                 with contextlib.suppress(OSError):
                     path.unlink()
-        for pod in (one["metadata"] for one in await self._host.cluster.own_pods()):
-            known = [name for mount in self for name in (mount.record.pod, *mount.record.earlier_pods)]
-            if MOUNT_LABEL in pod.get("labels", {}) and pod["name"] not in known and "deletionTimestamp" not in pod:
+        for pod in (manifest["metadata"] for manifest in await self._host.cluster.own_pods()):
+            known_pods = [name for mount in self for name in (mount.record.pod, *mount.record.earlier_pods)]
+            if MOUNT_LABEL in pod.get("labels", {}) and pod["name"] not in known_pods and "deletionTimestamp" not in pod:
                 await self._host.cluster.delete_pod(pod["name"])
         in_use = {mount.record.cache_name for mount in self}
         for path in caches.expired(self._host.settings.cache_dirs, in_use, time.time()):

@@ -1,5 +1,5 @@
-"""Decides when a mount needs a new pod. A new pod takes over from the old one, so one step serves for the first start, a crash,
-an eviction, an upgrade and a rollback.
+"""Decides when a mount needs a new pod. A new pod takes over from the old one, so the same step handles the first start, a
+crash, an eviction, an upgrade and a rollback.
 
 A mount pod never preempts another pod. On a full node it gets the slot of the node's placeholder pod, or it waits.
 """
@@ -16,7 +16,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
 from keelfs.csi.node import mount_pod
 from keelfs.csi.node.control_groups import PodGroup
-from keelfs.csi.node.mount_pod import Cause, Trouble
+from keelfs.csi.node.mount_pod import Cause, PodFailure
 from keelfs.fuseclient.takeover.status import HolderState
 
 if TYPE_CHECKING:
@@ -27,14 +27,16 @@ if TYPE_CHECKING:
     from keelfs.csi.node.record import NodeMountRecord
     from keelfs.csi.node.state_dir import StateDir
 
-#: A container whose process is stuck in the kernel cannot restart, and its status does not show that.
+#: How long a pod has to restart before it is replaced. A container whose process is stuck in the kernel cannot restart, and its
+#: status does not show that.
 _RESTART_S: Final = 5.0
-_LOOK_MAX_S: Final = 10.0
-_UPGRADE_LOOK_MAX_S: Final = 300.0  # while an older pod serves
-#: Between deletions of the placeholder. The scheduler backs off from our pod for up to 10 s, and meanwhile others get the slot.
+_POLL_MAX_S: Final = 10.0
+_UPGRADE_POLL_MAX_S: Final = 300.0  # while an older pod serves
+#: The delay between deletions of the placeholder. The scheduler backs off from our pod for up to 10 s, and meanwhile other pods
+#: may get the slot.
 _PLACEHOLDER_RETRY: Final = RetryPolicy(7.5, 3600.0)
 _RETRY: Final = RetryPolicy(1.0, 30.0)  # between pods that never serve
-_UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # the same while an older pod serves: each attempt makes programs wait
+_UPGRADE_RETRY: Final = RetryPolicy(1.0, 600.0)  # used while an older pod serves, because each attempt blocks programs
 
 _log = get_logger(__name__)
 
@@ -45,55 +47,62 @@ class _Newest:
 
     held_s: float  # when it last held the mount, or was created
     exists: bool = True  # False: the request that creates it has failed
-    look_s: float = 0.0  # when to read its status again
+    next_poll_s: float = 0.0  # when to read its status again
     placeholder_s: float = 0.0  # when to delete the placeholder for it again
     slots_freed: int = 0
-    oom_kills: int | None = None  # None until the first look: a predecessor has reported earlier ones
+    oom_kills: int | None = None  # None until the first check; the previous plugin process reported earlier kills
 
 
 class PodReconciler:
-    """The pods of one mount. `trouble`: the last failure since the newest pod has served. Methods raise ApiError."""
+    """Creates and deletes the pods of one mount. Methods raise ApiError.
+
+    `failure` is the latest failure, which is cleared when the newest pod serves.
+    """
 
     def __init__(self, host: Host, record: NodeMountRecord, state: StateDir, save: Callable[[], None]) -> None:
-        self.trouble: Trouble | None = None
+        self.failure: PodFailure | None = None
         self._host = host
         self._record = record
         self._state = state
         self._save = save
         self._newest = _Newest(time.monotonic())
         self._failures, self._created_s = 0, 0.0  # pods in a row that have not served, and when the last was created
-        self._groups: dict[str, PodGroup | None] = {}  # by pod. None: the node has none that we know
+        self._groups: dict[str, PodGroup | None] = {}  # by pod name; None if its cgroup was not found
         if record.pod_uid:
             self._groups[record.pod] = PodGroup(host.cgroup_root, record.pod_uid)
 
-    async def reconcile(self, wanted: Json, wanted_digest: str) -> None:
-        """Take one step towards a pod like `wanted` that serves the mount. While one does, this makes no request."""
+    async def reconcile(self, desired: Json, desired_digest: str) -> None:
+        """Take one step toward having the mount served by a pod that matches `desired`.
+
+        While such a pod serves, this makes no API request.
+        """
         record, status = self._record, self._state.status()
         holder = status.holder if self._state.has_holder() else ""
         holds = bool(holder) and holder == record.pod
         if holds:
             self._newest.held_s = time.monotonic()
             if status.state is HolderState.SERVING:
-                self._failures, self.trouble = 0, None
+                self._failures, self.failure = 0, None
                 await self._delete(record.earlier_pods)
         await self._keep_weights(holder)
         self._notice_oom_kills()
         stays = record.pod and self._newest.exists and not self._state.is_leaving(record.pod)
-        if wanted_digest != record.pod_digest and (not holder or self._host.may_upgrade()):
-            self._failures, self.trouble = 0, None
+        if desired_digest != record.pod_digest and (not holder or self._host.may_upgrade()):
+            self._failures, self.failure = 0, None
         elif stays and (holds or not await self._is_lost(has_held=status.holder == record.pod, is_served=bool(holder))):
             return
-        if await self._replace(wanted, wanted_digest, holder):
-            # The last holder stays even if it is dead. If the node has no slot for the new pod, the kubelet restarts that one.
+        if await self._replace(desired, desired_digest, holder):
+            # Keep the pod of the last holder even if it is dead. If the node has no slot for the new pod, the kubelet restarts
+            # the old pod.
             await self._delete([name for name in record.earlier_pods if name != status.holder])
 
     @property
     def message(self) -> str:
-        """The message about the current trouble; empty if there is none."""
-        return self.trouble.message if self.trouble else ""
+        """The message of the current failure; empty if there is none."""
+        return self.failure.message if self.failure else ""
 
-    def suffers(self, cause: Cause) -> bool:
-        return self.trouble is not None and self.trouble.cause is cause
+    def has_failure(self, cause: Cause) -> bool:
+        return self.failure is not None and self.failure.cause is cause
 
     async def end(self) -> None:
         """Delete all pods. The next `reconcile` creates one."""
@@ -118,20 +127,20 @@ class PodReconciler:
         if group := self._groups.get(self._record.pod):
             before, self._newest.oom_kills = self._newest.oom_kills, group.oom_kills()
             if before is not None and self._newest.oom_kills > before:
-                self.trouble = mount_pod.OUT_OF_MEMORY
+                self.failure = mount_pod.OUT_OF_MEMORY
 
     async def _is_lost(self, *, has_held: bool, is_served: bool) -> bool:
         newest, now_s = self._newest, time.monotonic()
         waited_s = now_s - newest.held_s
         is_stuck = has_held and waited_s > _RESTART_S
-        if now_s < newest.look_s or waited_s < 1:
+        if now_s < newest.next_poll_s or waited_s < 1:
             return is_stuck
-        newest.look_s = now_s + min(_UPGRADE_LOOK_MAX_S if is_served else _LOOK_MAX_S, max(1.0, waited_s / 10))
+        newest.next_poll_s = now_s + min(_UPGRADE_POLL_MAX_S if is_served else _POLL_MAX_S, max(1.0, waited_s / 10))
         pod = await self._host.cluster.mount_pod(self._record.pod)
         if pod is None:
             return True
         if not (mount_pod.unschedulable(pod) and await self._free_a_slot()):
-            self.trouble = mount_pod.trouble(pod) or (None if self.suffers(Cause.NO_CAPACITY) else self.trouble)
+            self.failure = mount_pod.failure(pod) or (None if self.has_failure(Cause.NO_CAPACITY) else self.failure)
         return is_stuck or mount_pod.needs_replacement(pod)
 
     async def _free_a_slot(self) -> bool:
@@ -142,8 +151,8 @@ class PodReconciler:
         newest.placeholder_s = time.monotonic() + _PLACEHOLDER_RETRY.delay_s(newest.slots_freed)
         return await self._host.cluster.delete_placeholder()
 
-    async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> bool:
-        """Create the next mount pod unless a retry is not due yet, and return whether there is a new one."""
+    async def _replace(self, desired: Json, desired_digest: str, holder: str) -> bool:
+        """Create the next mount pod unless the backoff is still running, and return whether a pod was created."""
         record, now_s = self._record, time.monotonic()
         retry = _UPGRADE_RETRY if holder and not self._state.is_leaving(holder) else _RETRY
         if self._failures and now_s < self._created_s + retry.delay_s(self._failures):
@@ -152,15 +161,15 @@ class PodReconciler:
         if self._newest.exists:  # otherwise the last request may have taken effect after all, so keep its name
             record.earlier_pods += [record.pod] if record.pod else []
             record.pod = f"keelfs-mount-{self._state.path.parent.name}-{secrets.token_hex(3)}"
-        record.pod_digest, record.pod_uid, self._newest.exists = wanted_digest, "", False
+        record.pod_digest, record.pod_uid, self._newest.exists = desired_digest, "", False
         self._save()
         try:
             record.pod_uid = await self._host.cluster.create_pod(
-                {**wanted, "metadata": wanted["metadata"] | {"name": record.pod}}
+                {**desired, "metadata": desired["metadata"] | {"name": record.pod}}
             )
         except ClientError as error:
-            why = f"the driver cannot create a mount pod: {error}. Check the namespace's quotas and admission policies"
-            self.trouble = Trouble(Cause.OTHER, why)
+            message = f"the driver cannot create a mount pod: {error}. Check the namespace's quotas and admission policies"
+            self.failure = PodFailure(Cause.OTHER, message)
             return False
         _log.info("created a mount pod", pod=record.pod, after=record.earlier_pods, trouble=self.message)
         self._newest = _Newest(time.monotonic(), oom_kills=0)

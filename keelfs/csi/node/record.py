@@ -1,4 +1,7 @@
-"""What the CSI node plugin remembers about a mount across its own restarts. It is written before the step that it describes."""
+"""The persistent record of a mount, which survives restarts of the CSI node plugin.
+
+It is written before the step that it describes.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from typing import Final
 
 from pydantic import BaseModel
 
-_USERS: Final = range(1 << 30, 1 << 31)  # far above those of people, and of pods with user namespaces
+_USERS: Final = range(1 << 30, 1 << 31)  # far above the UIDs of human users and of pods with user namespaces
 
 
 class PublishTarget(BaseModel):
@@ -37,16 +40,16 @@ class NodeMountRecord(BaseModel):
     """A mount's saved record. Fields that a later version adds need defaults, and an earlier version ignores them."""
 
     key: str  # equal for volumes that may share a mount
-    owner: str  # like the key, but it outlasts a new Secret where possible; it names the user and the cache
+    owner: str  # determines the UID and the cache; unlike `key`, it survives a change of the Secret where possible
     volume: str
     path: str
-    handle: str  # of the only volume; empty if the mount is shared
+    handle: str  # the ID of its only volume; empty if the mount is shared
     settings: dict[str, str]  # MountSettings of the class
     options: list[str]
     attached: tuple[str, ...] = ()  # volumes that its token covers too
     squashed: bool = False
-    volumes: dict[str, Staged] = {}  # by volume ID. Without any, the mount ends
-    served: bool = False  # it has answered, so it may hold data
+    volumes: dict[str, Staged] = {}  # by volume ID. Without any, the mount is torn down
+    served: bool = False  # it has served requests, so it may hold data
     pod: str = ""  # the mount pod that should serve it
     pod_uid: str = ""
     pod_digest: str = ""
@@ -54,7 +57,10 @@ class NodeMountRecord(BaseModel):
 
     @property
     def user(self) -> int:
-        """Mount pods see the node's processes. With different users, they cannot read each other's memory and files."""
+        """The UID of the mount's pods.
+
+        Mount pods see the node's processes. Distinct UIDs keep them from reading each other's memory and files.
+        """
         return _USERS[int(self.owner, 16) % len(_USERS)]
 
     @property
@@ -68,7 +74,7 @@ class NodeMountRecord(BaseModel):
 
 
 def digest(*values: object) -> str:
-    """32 hexadecimal digits that stand for these JSON values."""
+    """Return a hash of JSON-serializable values, as 32 hexadecimal digits."""
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:32]
 
 
@@ -82,6 +88,6 @@ def write_private(path: Path, text: str, user: int = -1) -> None:
 
 
 async def remove_tree(path: Path) -> None:
-    """Remove what can be removed of a directory without mounts, in which a pod may have built anything."""
+    """Remove a directory tree, ignoring errors. It must contain no mounts, but a pod may have put anything else in it."""
     with contextlib.suppress(RecursionError):
         await asyncio.to_thread(shutil.rmtree, path, ignore_errors=True)

@@ -41,7 +41,7 @@ _CAPABILITIES: Final = (
     _RPC.VOLUME_MOUNT_GROUP,
 )
 _POD_FIELDS: Final = {"name": names.POD_NAME, "namespace": names.POD_NAMESPACE, "uid": names.POD_UID}
-_NOWHERE: Final = {f"{names.PREFIX}topology": "none"}  # a driver that advertises topology must return one
+_NO_TOPOLOGY: Final = {f"{names.PREFIX}topology": "none"}  # a driver that advertises topology must return one
 _NUMBER_MAX: Final = 2**63 - 1
 _NO_USER_NAMESPACES: Final = (
     "a pod with hostUsers: false needs an ID-mapped mount; add idmap to the mountOptions of the PersistentVolume, "
@@ -52,7 +52,7 @@ _log = get_logger(__name__)
 
 
 class NodeService(csi_pb2_grpc.NodeServicer):
-    """The CSI node service. One call at a time stages or unstages a volume, and one works on a target."""
+    """The CSI node service. Only one call at a time may work on each volume's staging, and on each target path."""
 
     def __init__(self, host: Host, mounts: Mounts, topology_keys: Sequence[str]) -> None:
         self._host = host
@@ -60,7 +60,8 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self._topology_keys = topology_keys
         self._calls = OneAtATime()
         self._binding: set[str] = set()
-        self._asked_s: dict[str, float] = {}  # by volume that is not ready: when its last call ended
+        # For volumes that are not ready: when staging last returned; inf while it runs.
+        self._last_call_s: dict[str, float] = {}
         self._usages: dict[str, tuple[float, ChildCall]] = {}
 
     async def close(self) -> None:
@@ -70,53 +71,53 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self, request: csi.NodeGetCapabilitiesRequest, context: object
     ) -> csi.NodeGetCapabilitiesResponse:
         return csi.NodeGetCapabilitiesResponse(
-            capabilities=[csi.NodeServiceCapability(rpc=_RPC(type=one)) for one in _CAPABILITIES]
+            capabilities=[csi.NodeServiceCapability(rpc=_RPC(type=capability)) for capability in _CAPABILITIES]
         )
 
     async def NodeGetInfo(self, request: csi.NodeGetInfoRequest, context: object) -> csi.NodeGetInfoResponse:
         await self._host.read_settings()
         labels, keys = self._host.labels or {}, self._topology_keys
         segments = {key: labels[key] for key in keys if key in labels}
-        topology = csi.Topology(segments=segments or _NOWHERE) if keys else None
+        topology = csi.Topology(segments=segments or _NO_TOPOLOGY) if keys else None
         return csi.NodeGetInfoResponse(node_id=self._host.name, accessible_topology=topology)
 
     async def NodeStageVolume(self, request: csi.NodeStageVolumeRequest, context: object) -> csi.NodeStageVolumeResponse:
         require(request, "volume_id", "staging_target_path", "volume_capability")
         if self._host.labels is None:
             await self._host.read_settings()
-        wanted, staged = arguments.plan(self._host, request)
+        record, staged = arguments.plan(self._host, request)
         credentials = Credentials.parse(request.secrets)
-        await self._calls.run(f"volume {request.volume_id}", lambda: self._stage(request, wanted, staged, credentials))
+        await self._calls.run(f"volume {request.volume_id}", lambda: self._stage(request, record, staged, credentials))
         return csi.NodeStageVolumeResponse()
 
     async def _stage(
-        self, request: csi.NodeStageVolumeRequest, wanted: NodeMountRecord, staged: Staged, credentials: Credentials
+        self, request: csi.NodeStageVolumeRequest, record: NodeMountRecord, staged: Staged, credentials: Credentials
     ) -> None:
         volume_id, mount = request.volume_id, self._mounts.of(request.volume_id)
         if mount is not None and mount.record.volumes[volume_id].ready:
-            _require_same(mount.record, mount.record.volumes[volume_id], wanted, staged)
+            _require_same(mount.record, mount.record.volumes[volume_id], record, staged)
             try:
                 await mount.adopt(credentials)
             except ClientError as error:
                 _log.warning("keeping the old Secret of a mount", mount=mount.home.name, why=str(error))
             return
-        self._asked_s[volume_id] = math.inf
+        self._last_call_s[volume_id] = math.inf
         try:
-            if mount is not None and mount.record.key != wanted.key:
+            if mount is not None and mount.record.key != record.key:
                 await self._mounts.release(mount, volume_id)
             if self._mounts.of(volume_id) is None:
-                wanted.squashed = (await credentials.terms(self._host, wanted)).squash
-            mount = self._mounts.add(volume_id, staged, wanted, credentials)
+                record.squashed = (await credentials.terms(self._host, record)).squash
+            mount = self._mounts.add(volume_id, staged, record, credentials)
             await mount.serving(self._host.times.stage_s)
             await self._warm_up(mount, staged, VolumeAttributes.parse(request.volume_context))
             staged.ready = True
             mount.save()
         finally:
-            self._asked_s[volume_id] = time.monotonic()
+            self._last_call_s[volume_id] = time.monotonic()
 
     async def _warm_up(self, mount: NodeMount, staged: Staged, attributes: VolumeAttributes) -> None:
         settings = self._host.settings.for_mount(attributes.mount_attributes())
-        paths = [posixpath.join(staged.path, one.strip("/")) for one in settings.warmup.split(",") if one]
+        paths = [posixpath.join(staged.path, path.strip("/")) for path in settings.warmup.split(",") if path]
         if paths:
             try:
                 count = await ChildCall(child.warm, mount.mountpoint, paths, limit_s=settings.warmup_seconds).result()
@@ -125,13 +126,13 @@ class NodeService(csi_pb2_grpc.NodeServicer):
                 _log.warning("the warm-up is incomplete", mount=mount.home.name, why=str(error))
 
     async def release_unclaimed(self) -> None:
-        """Release volumes whose staging failed and is not tried again. The kubelet does not always unstage them."""
+        """Release volumes whose staging failed and has not been retried. The kubelet does not always unstage them."""
         waiting = {key: mount for mount in self._mounts for key, staged in mount.record.volumes.items() if not staged.ready}
         now_s = time.monotonic()
-        running = {key: asked_s for key, asked_s in self._asked_s.items() if asked_s == math.inf}
-        self._asked_s = {key: self._asked_s.get(key, now_s) for key in waiting} | running
+        running = {key: last_call_s for key, last_call_s in self._last_call_s.items() if last_call_s == math.inf}
+        self._last_call_s = {key: self._last_call_s.get(key, now_s) for key in waiting} | running
         for volume_id, mount in waiting.items():
-            if now_s > self._asked_s[volume_id] + self._host.times.unclaimed_s:
+            if now_s > self._last_call_s[volume_id] + self._host.times.unclaimed_s:
                 await self._mounts.release(mount, volume_id)
 
     async def NodeUnstageVolume(self, request: csi.NodeUnstageVolumeRequest, context: object) -> csi.NodeUnstageVolumeResponse:
@@ -162,10 +163,11 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         mode, group = arguments.access_mode(request.volume_capability), arguments.group(request.volume_capability)
         pod = {field: request.volume_context.get(key, "")[:253] for field, key in _POD_FIELDS.items()}
         target = PublishTarget(read_only=request.readonly or mode in READ_ONLY_MODES, pod=pod if all(pod.values()) else {})
-        found = self._mounts.of(request.volume_id)
-        lacks_idmap = found is not None and "idmap" not in found.record.options
+        current_mount = self._mounts.of(request.volume_id)
+        lacks_idmap = current_mount is not None and "idmap" not in current_mount.record.options
         if lacks_idmap and target.pod and not mounted_at(path) and await self._has_user_namespace(pod["uid"]):
-            # The container runtime refuses it. After an error here, the kubelet would hold up all pods of the volume.
+            # The container runtime will refuse this pod. Only warn, because after an error here the kubelet would delay all
+            # pods of the volume.
             await self._host.cluster.warn(pod, "UserNamespaceUnsupported", _NO_USER_NAMESPACES)
         mount, staged = self._admit(request, path, mode, target)
         if mount.is_bound(path):
@@ -219,15 +221,15 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return csi.NodeUnpublishVolumeResponse()
 
     async def _unpublish(self, volume_id: str, path: str) -> None:
-        """Unmount and remove a target, even one that no record names. Leave those of other volumes and drivers alone."""
+        """Unmount and remove a target, even if no record lists it. Targets of other volumes and drivers are left alone."""
         owners = {key for mount in self._mounts for key, staged in mount.record.volumes.items() if path in staged.targets}
-        found = mounted_at(path)
-        if found is not None and (found.fstype != FS_TYPE or (owners and volume_id not in owners)):
+        mounted = mounted_at(path)
+        if mounted is not None and (mounted.fstype != FS_TYPE or (owners and volume_id not in owners)):
             return
         try:
             await ChildCall(child.remove, path).result()
         except ClientError as error:
-            if error.errno not in (errno.ENOTEMPTY, errno.ENOTDIR):  # not made by this driver
+            if error.errno not in (errno.ENOTEMPTY, errno.ENOTDIR):  # these mean that the driver did not create it
                 raise ClientError(f"cannot unmount {path}: {error}", exit_code=error.exit_code) from error
         if (mount := self._mounts.of(volume_id)) is not None:
             mount.record.volumes[volume_id].targets.pop(path, None)
@@ -243,25 +245,28 @@ class NodeService(csi_pb2_grpc.NodeServicer):
             path = arguments.target_path(self._host, path)
         if mount is None or staged is None or path not in (staged.staging_path, *staged.targets):
             raise CsiError(StatusCode.NOT_FOUND, "the volume is neither staged nor published at volume_path")
-        answer, problem = csi.NodeGetVolumeStatsResponse(), mount.problem()
+        response, problem = csi.NodeGetVolumeStatsResponse(), mount.problem()
         if not problem and path in staged.targets and not mount.is_bound(path):
             problem = "the volume is no longer mounted in this pod; delete the pod"
         if not problem:
             try:
                 numbers = [
-                    min(max(0, one), _NUMBER_MAX) for one in await self._usage(request.volume_id, mount, staged).result()
+                    min(max(0, number), _NUMBER_MAX) for number in await self._usage(request.volume_id, mount, staged).result()
                 ]
                 for unit, (total, used, free) in ((csi.VolumeUsage.BYTES, numbers[:3]), (csi.VolumeUsage.INODES, numbers[3:])):
-                    answer.usage.add(unit=unit, total=total, used=used, available=free)
+                    response.usage.add(unit=unit, total=total, used=used, available=free)
             except ClientError as error:
                 problem = f"the volume fails: {error}. Check the metadata servers, the grant, and the log of {mount.record.pod}"
                 if path in staged.targets and staged.targets[path].pod:
                     await self._host.cluster.warn(staged.targets[path].pod, "MountUnavailable", problem)
-        answer.volume_condition.abnormal, answer.volume_condition.message = bool(problem), problem or "the volume is mounted"
-        return answer
+        response.volume_condition.abnormal, response.volume_condition.message = (
+            bool(problem),
+            problem or "the volume is mounted",
+        )
+        return response
 
     def _usage(self, volume_id: str, mount: NodeMount, staged: Staged) -> ChildCall:
-        """The call for a volume's usage. All its pods share one, so a mount that hangs holds up only one process."""
+        """Return the call that reads a volume's usage. Its pods share the call, so a hung mount blocks only one process."""
         began_s, call = self._usages.get(volume_id, (0.0, None))
         if call is None or (call.has_ended and time.monotonic() > began_s + self._host.times.usage_s):
             call = ChildCall(child.usage, mount.mountpoint, staged.path, limit_s=self._host.times.usage_s)
@@ -269,23 +274,32 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return call
 
 
-def _require_same(record: NodeMountRecord, staged: Staged, wanted: NodeMountRecord, asked: Staged) -> None:
+def _require_same(record: NodeMountRecord, staged: Staged, new_record: NodeMountRecord, new_staged: Staged) -> None:
     """Raise CsiError if the volume is staged differently. Options and settings may differ, as they can change meanwhile."""
-    is_same_use = (staged.staging_path, staged.mode, record.attached) == (asked.staging_path, asked.mode, wanted.attached)
-    if not is_same_use or record.directory_of(staged) != wanted.directory_of(asked):
-        why = f"the volume is staged at {staged.staging_path} with other arguments; check that its volumeHandle is unique"
-        raise CsiError(StatusCode.ALREADY_EXISTS, why)
+    is_same_use = (staged.staging_path, staged.mode, record.attached) == (
+        new_staged.staging_path,
+        new_staged.mode,
+        new_record.attached,
+    )
+    if not is_same_use or record.directory_of(staged) != new_record.directory_of(new_staged):
+        message = f"the volume is staged at {staged.staging_path} with other arguments; check that its volumeHandle is unique"
+        raise CsiError(StatusCode.ALREADY_EXISTS, message)
 
 
-def _require_same_directory(record: NodeMountRecord, staged: Staged, asked: VolumeAttributes) -> None:
-    """Raise CsiError if another directory is staged under this handle. Do not name it: it may be another tenant's."""
-    if (*record.directory_of(staged), record.attached) != (asked.volume, asked.path, asked.attached):
-        why = "this node has mounted other directories under the same volumeHandle; give each PersistentVolume its own handle"
-        raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+def _require_same_directory(record: NodeMountRecord, staged: Staged, attributes: VolumeAttributes) -> None:
+    """Raise CsiError if another directory is staged under this handle.
+
+    The error does not name that directory, because it may belong to another tenant.
+    """
+    if (*record.directory_of(staged), record.attached) != (attributes.volume, attributes.path, attributes.attached):
+        message = (
+            "this node has mounted other directories under the same volumeHandle; give each PersistentVolume its own handle"
+        )
+        raise CsiError(StatusCode.FAILED_PRECONDITION, message)
 
 
 async def _give_to_group(mount: NodeMount, staged: Staged, group: int) -> None:
-    """Apply fsGroup to the volume's top directory only. If several nodes share it, the first group keeps it."""
+    """Apply fsGroup to the volume's top directory only. If several nodes share it, the first group wins."""
     try:
         replace = staged.mode != Mode.MULTI_NODE_MULTI_WRITER
         await ChildCall(child.give_to_group, mount.mountpoint, staged.path, group, replace).result()
@@ -304,6 +318,6 @@ async def _bind(mount: NodeMount, staged: Staged, path: str) -> None:
     try:
         await mount.bind(staged, path)
     except ClientError as error:
-        volume, where = mount.record.directory_of(staged)
-        why = f"cannot bind /{where} of the volume {volume}: {error}. Check that it is a directory, not a link"
-        raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
+        volume, directory = mount.record.directory_of(staged)
+        message = f"cannot bind /{directory} of the volume {volume}: {error}. Check that it is a directory, not a link"
+        raise ClientError(message, exit_code=error.exit_code, errno=error.errno) from error

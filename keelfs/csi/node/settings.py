@@ -31,7 +31,7 @@ class NodeRule(_Layer):
 
 class PluginSettings(_Layer):
     rules: tuple[NodeRule, ...] = ()
-    cache_dirs: tuple[str, ...] = ()  # which `cache: hostPath:...` may name
+    cache_dirs: tuple[str, ...] = ()  # the directories that `cache: hostPath:...` may name
     pod_options: PodOptions = PodOptions()
     image_pull_secrets: tuple[str, ...] = ()
     priority_class_name: str = "keelfs-mount"
@@ -40,34 +40,34 @@ class PluginSettings(_Layer):
     def parse(cls, text: bytes, labels: Mapping[str, str]) -> Self:
         """Parse the settings, and keep only the rules for a node with these labels. Raises ClientError."""
         try:
-            found = cls.model_validate_json(text)
-            layers: list[_Layer] = [found, *found.rules]
+            settings = cls.model_validate_json(text)
+            layers: list[_Layer] = [settings, *settings.rules]
             for layer in layers:
                 MountSettings.parse(layer.parameters)
                 CsiMountOptions.parse(layer.mount_options)
         except ValidationError as error:
-            wrong = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
-            raise ClientError(f"the node settings are wrong: {wrong}", exit_code=ExitCode.USAGE) from None
+            problems = "; ".join(f"{'.'.join(map(str, detail['loc']))}: {detail['msg']}" for detail in error.errors())
+            raise ClientError(f"the node settings are wrong: {problems}", exit_code=ExitCode.USAGE) from None
         except ClientError as error:
             raise ClientError(f"the node settings are wrong: {error}", exit_code=ExitCode.USAGE) from None
-        return found.model_copy(
-            update={"rules": tuple(one for one in found.rules if one.node_labels.items() <= labels.items())}
+        return settings.model_copy(
+            update={"rules": tuple(rule for rule in settings.rules if rule.node_labels.items() <= labels.items())}
         )
 
-    def for_mount(self, of_class: Mapping[str, str]) -> MountSettings:
+    def for_mount(self, class_settings: Mapping[str, str]) -> MountSettings:
         """Merge the plugin's, the class's and the rules' settings for a mount. Raises ClientError."""
-        layers = (self.parameters, of_class, *(rule.parameters for rule in self.rules))
-        found = MountSettings.parse({key: value for layer in layers for key, value in layer.items() if value})
-        kind, _, directory = found.cache.partition(":")
+        layers = (self.parameters, class_settings, *(rule.parameters for rule in self.rules))
+        settings = MountSettings.parse({key: value for layer in layers for key, value in layer.items() if value})
+        kind, _, directory = settings.cache.partition(":")
         if kind == "hostPath" and directory not in self.cache_dirs:
-            why = f"{directory} is not allowed as a cache; add it to the chart's value mount.cacheDirs"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
-        if not found.mount_image:
+            message = f"{directory} is not allowed as a cache; add it to the chart's value mount.cacheDirs"
+            raise ClientError(message, exit_code=ExitCode.USAGE)
+        if not settings.mount_image:
             raise ClientError("the node settings name no mountImage; add one", exit_code=ExitCode.USAGE)
-        return found
+        return settings
 
-    def options(self, of_class: Iterable[str]) -> CsiMountOptions:
+    def options(self, class_options: Iterable[str]) -> CsiMountOptions:
         """Merge the plugin's, the class's and the rules' mount options. Raises ClientError."""
         return CsiMountOptions.parse(
-            [*self.mount_options, *of_class, *(word for rule in self.rules for word in rule.mount_options)]
+            [*self.mount_options, *class_options, *(word for rule in self.rules for word in rule.mount_options)]
         )

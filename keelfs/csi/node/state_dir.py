@@ -37,7 +37,10 @@ class StateDir:
         self._spare: tuple[int, socket.socket] | None = None
 
     def reset(self) -> None:
-        """Begin with an empty directory, for a new connection to the kernel. The old one goes with the parent directory."""
+        """Start with an empty directory, for a new connection to the kernel.
+
+        The old directory is only renamed. It is removed later, together with its parent.
+        """
         self.drop_spare()
         with contextlib.suppress(FileNotFoundError):
             self.path.rename(self.path.with_name(f"old-{secrets.token_hex(4)}"))
@@ -52,7 +55,7 @@ class StateDir:
         draft.replace(self.path / name)
 
     def status(self) -> HolderStatus:
-        """What the last holder wrote. It may be dead."""
+        """Return the status that the most recent holder wrote. That holder may have died since."""
         return read_status(self.path) or HolderStatus()
 
     def has_holder(self) -> bool:
@@ -73,11 +76,11 @@ class StateDir:
 
     @property
     def is_disconnected(self) -> bool:
-        """Whether the kernel has ended the spare's connection."""
+        """Whether the kernel has closed the spare's connection."""
         return self._spare is not None and descriptors.is_disconnected(self._spare[0])
 
     def keep_spare(self, fd: int) -> None:
-        """Own `fd`, also after an error, and serve it to mount pods."""
+        """Serve `fd` to mount pods. This takes ownership of `fd`, and closes it if the socket cannot be created."""
         try:
             listener = descriptors.listen(self.path / descriptors.SPARE_SOCKET, owner=(self._user, self._user))
         except OSError:

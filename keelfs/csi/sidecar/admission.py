@@ -14,42 +14,44 @@ from keelfs.csi.names import DRIVER
 from keelfs.csi.parameters import ClassParameters, MountSettings, VolumeAttributes
 from keelfs.csi.sidecar import injection, layout
 
-MIRRORS_MAX: Final = 64
+CLAIMS_MAX: Final = 64
 _LOOK_UP_S: Final = 6.0
 _LIMIT_RANGES_S: Final = 3.0  # the API server waits for 10 s in all
 _CLAIM_WAITS_S: Final = (0.0, 0.5, 1.0)  # a claim may be created just after its pod
 _DEFAULT_CLASS: Final = "storageclass.kubernetes.io/is-default-class"
 
 
-class _Unknown(ClientError):
-    """It cannot be told whether a claim belongs to KeelFS."""
+class _LookupFailed(ClientError):
+    """The webhook could not determine whether a claim belongs to KeelFS."""
 
 
 async def review(api: Api, request: Json, template: injection.Template) -> Json:
-    """The response to the request of an AdmissionReview.
+    """Return the response to an AdmissionReview request.
 
     If a claim cannot be looked up, a pod that asks for sidecars by its own label is refused, and its controller tries again.
     Other pods may have nothing to do with KeelFS, and get only a warning."""
     pod, response = request["object"], {"uid": request["uid"], "allowed": True}
-    label = (pod["metadata"].get("labels") or {}).get(layout.WANTED)
+    label = (pod["metadata"].get("labels") or {}).get(layout.SIDECAR_LABEL)
     if request["operation"] != "CREATE" or request["kind"]["kind"] != "Pod" or label == "false":
         return response
-    claims = list(injection.used_claims(pod).items())[: MIRRORS_MAX + 1]
-    found = await asyncio.gather(*(_look_up(api, request["namespace"], pod, *one) for one in claims[:MIRRORS_MAX]))
-    found.append(_Unknown(f"sidecars serve only the first {MIRRORS_MAX} claims of a pod"))
+    claims = list(injection.used_claims(pod).items())[: CLAIMS_MAX + 1]
+    lookups = await asyncio.gather(*(_look_up(api, request["namespace"], pod, *claim) for claim in claims[:CLAIMS_MAX]))
+    lookups.append(_LookupFailed(f"sidecars serve only the first {CLAIMS_MAX} claims of a pod"))
     settings, warnings = {}, []
     try:
-        for (volume, _), one in zip(claims, found, strict=False):
-            if isinstance(one, _Unknown) and label != "true":
-                warnings.append(f"KeelFS: no sidecar for the volume {volume}: {one}")
-            elif isinstance(one, ClientError):
-                raise ClientError(f"volume {volume}: {one}")
-            elif one is not None:
-                settings[volume] = one
-                warnings += [f"KeelFS: a sidecar does not warm the cache of the volume {volume}"] * bool(one.warmup)
+        for (volume, _), outcome in zip(claims, lookups, strict=False):
+            if isinstance(outcome, _LookupFailed) and label != "true":
+                warnings.append(f"KeelFS: no sidecar for the volume {volume}: {outcome}")
+            elif isinstance(outcome, ClientError):
+                raise ClientError(f"volume {volume}: {outcome}")
+            elif outcome is not None:
+                settings[volume] = outcome
+                if outcome.warmup:
+                    warnings.append(f"KeelFS: a sidecar does not warm the cache of the volume {volume}")
         if settings:
             ranges = await _limit_ranges(api, request["namespace"])
-            warnings += ["KeelFS: cannot read the namespace's LimitRanges, so the sidecars may not fit them"] * (ranges is None)
+            if ranges is None:
+                warnings.append("KeelFS: cannot read the namespace's LimitRanges, so the sidecars may not fit them")
             response |= _patch(injection.inject(pod, settings, template, request["uid"][:13], ranges or ()))
     except ClientError as error:
         return response | {"allowed": False, "status": {"code": 400, "message": str(error)}}
@@ -65,7 +67,10 @@ def _patch(pod: Json) -> Json:
 
 
 async def _limit_ranges(api: Api, namespace: str) -> list[Json] | None:
-    """The namespace's LimitRanges; None if unreadable. That need not stop the pod: the API server enforces them."""
+    """Return the namespace's LimitRanges, or None if they cannot be read.
+
+    A failure need not block the pod, because the API server enforces the ranges itself.
+    """
     try:
         async with asyncio.timeout(_LIMIT_RANGES_S):
             return (await api.listing(kinds.LIMIT_RANGE, namespace)).items
@@ -74,14 +79,14 @@ async def _limit_ranges(api: Api, namespace: str) -> list[Json] | None:
 
 
 async def _look_up(api: Api, namespace: str, pod: Json, volume: str, claim: str) -> MountSettings | ClientError | None:
-    """The mount settings of a claim; None if it does not belong to KeelFS."""
-    ephemeral = next(one for one in pod["spec"]["volumes"] if one["name"] == volume).get("ephemeral")
+    """Return the mount settings of a claim, or None if it does not belong to KeelFS. Errors are returned, not raised."""
+    ephemeral = next(pod_volume for pod_volume in pod["spec"]["volumes"] if pod_volume["name"] == volume).get("ephemeral")
     try:
         async with asyncio.timeout(_LOOK_UP_S):
             spec = ephemeral["volumeClaimTemplate"]["spec"] if ephemeral else await _claim_spec(api, namespace, claim)
             return await _settings(api, spec)
     except (ApiError, TimeoutError) as error:
-        return _Unknown(str(error) or "the Kubernetes API did not answer in time")
+        return _LookupFailed(str(error) or "the Kubernetes API did not answer in time")
     except ClientError as error:
         return error
 
@@ -91,7 +96,7 @@ async def _claim_spec(api: Api, namespace: str, name: str) -> Json:
         await asyncio.sleep(wait_s)
         if claim := await api.get(kinds.CLAIM, name, namespace):
             return dict(claim["spec"])
-    raise _Unknown(f"the claim {name} does not exist; create it before the pod")
+    raise _LookupFailed(f"the claim {name} does not exist; create it before the pod")
 
 
 async def _settings(api: Api, claim_spec: Json) -> MountSettings | None:
@@ -99,13 +104,13 @@ async def _settings(api: Api, claim_spec: Json) -> MountSettings | None:
         source = volume["spec"].get("csi", {})
         return VolumeAttributes.parse(source.get("volumeAttributes") or {}) if source.get("driver") == DRIVER else None
     if (name := claim_spec.get("storageClassName")) is None:
-        defaults = [one for one in (await api.listing(kinds.STORAGE_CLASS)).items if _is_default(one)]
-        found = max(defaults, key=lambda one: one["metadata"]["creationTimestamp"], default=None)
+        defaults = [candidate for candidate in (await api.listing(kinds.STORAGE_CLASS)).items if _is_default(candidate)]
+        storage_class = max(defaults, key=lambda candidate: candidate["metadata"]["creationTimestamp"], default=None)
     else:
-        found = await api.get(kinds.STORAGE_CLASS, name)
-    if found is None:
-        raise _Unknown("its claim is not bound and has no StorageClass; create the pod when the claim is bound")
-    return ClassParameters.parse(found.get("parameters") or {}) if found["provisioner"] == DRIVER else None
+        storage_class = await api.get(kinds.STORAGE_CLASS, name)
+    if storage_class is None:
+        raise _LookupFailed("its claim is not bound and has no StorageClass; create the pod when the claim is bound")
+    return ClassParameters.parse(storage_class.get("parameters") or {}) if storage_class["provisioner"] == DRIVER else None
 
 
 def _is_default(storage_class: Json) -> bool:

@@ -1,7 +1,7 @@
 """The webhook's HTTPS certificate. The replicas share it through a Secret, renew it, and make the API server trust it.
 
-It is self-signed, and the webhook's configuration trusts the current and the previous one. A replica starts to show a new one a
-round after it is trusted, so no request fails.
+The certificate is self-signed, and the webhook's configuration trusts both the current and the previous one. A replica presents
+a new certificate only one refresh after it became trusted, so that no request fails.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from keelfs.base.errors import ClientError
 from keelfs.csi.api import SECRET, Api, ResourceKind
 from keelfs.csi.secret import encoded, values
 
-#: Of the Service, the Secret and the MutatingWebhookConfiguration.
+#: The name of the Service, the Secret and the MutatingWebhookConfiguration.
 NAME: Final = "keelfs-webhook"
 CONFIGURATION: Final = ResourceKind(
     "admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", "mutatingwebhookconfigurations"
@@ -35,11 +35,11 @@ class WebhookCertificate:
     def __init__(self, api: Api, context: ssl.SSLContext) -> None:
         self._api = api
         self._context = context
-        self._shown = ""
+        self._loaded_pem = ""
 
     async def refresh(self, now_s: float) -> None:
         """Renew, publish and load the certificate as needed. Raises ClientError, also if it loses a race with a replica."""
-        # In this order, so that a write of an outdated bundle meets a conflict.
+        # Read the configuration before the Secret, so that writing an outdated CA bundle fails with a conflict.
         configuration = await self._api.get(CONFIGURATION, NAME)
         secret = await self._api.get(SECRET, NAME, self._api.namespace)
         if configuration is None or secret is None:
@@ -49,15 +49,19 @@ class WebhookCertificate:
             data = {"previous.crt": data.get("tls.crt", ""), **_create(f"{NAME}.{self._api.namespace}.svc", now_s)}
             await self._api.replace(SECRET, secret | {"data": encoded(data)})
         bundle = data["tls.crt"] + data.get("previous.crt", "")
-        trusting = encoded({"caBundle": bundle})
-        outdated = [one for one in configuration["webhooks"] if one["clientConfig"].get("caBundle") != trusting["caBundle"]]
+        client_config = encoded({"caBundle": bundle})
+        outdated = [
+            webhook
+            for webhook in configuration["webhooks"]
+            if webhook["clientConfig"].get("caBundle") != client_config["caBundle"]
+        ]
         if outdated:
-            webhooks = [{"name": one["name"], "clientConfig": trusting} for one in outdated]
+            webhooks = [{"name": webhook["name"], "clientConfig": client_config} for webhook in outdated]
             version = {"resourceVersion": configuration["metadata"]["resourceVersion"]}
             await self._api.patch(CONFIGURATION, NAME, "", {"metadata": version, "webhooks": webhooks}, strategic=True)
-        if self._shown != data["tls.crt"] and not (outdated and self._shown and self._shown in bundle):
+        if self._loaded_pem != data["tls.crt"] and not (outdated and self._loaded_pem and self._loaded_pem in bundle):
             _load(self._context, data["tls.crt"] + data["tls.key"])
-            self._shown = data["tls.crt"]
+            self._loaded_pem = data["tls.crt"]
 
 
 def _load(context: ssl.SSLContext, pem: str) -> None:
@@ -77,9 +81,11 @@ def _is_due(pem: str, now_s: float) -> bool:
 def _create(host: str, now_s: float) -> dict[str, str]:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{NAME} {int(now_s)}")])
-    begins, ends = (datetime.datetime.fromtimestamp(now_s + offset_s, datetime.UTC) for offset_s in (-_BACKDATED_S, LIFETIME_S))
+    not_before, not_after = (
+        datetime.datetime.fromtimestamp(now_s + offset_s, datetime.UTC) for offset_s in (-_BACKDATED_S, LIFETIME_S)
+    )
     certificate = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), begins, ends)
+        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), not_before, not_after)
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(host)]), critical=False)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .sign(key, hashes.SHA256())

@@ -2,7 +2,7 @@
 
     keelfs-prepare      runs once. Its subPath makes the kubelet unmount whatever is left on the mountpoint at the end
     keelfs-fs-VOLUME    one for each claim, unprivileged: `keelfs mount --attach`
-    keelfs-mounter      privileged: mounts, keeps a spare descriptor, unmounts. It starts last, and so ends first
+    keelfs-mounter      privileged: mounts, keeps a spare descriptor, unmounts. It starts last, and so stops first
 
 The claims stay in `spec.volumes`, but no container uses them. So the kubelet needs no driver, while the control plane still
 binds them, protects them from deletion, and enforces ReadWriteOncePod.
@@ -43,7 +43,7 @@ _START_S_MAX: Final = 3600
 
 @dataclass(frozen=True, slots=True)
 class Template:
-    """The webhook's settings. `defaults`: mount settings for classes that lack them."""
+    """The webhook's settings. `defaults` supplies the mount settings that a class does not set."""
 
     image: str
     pull_policy: str
@@ -53,49 +53,52 @@ class Template:
 
 def used_claims(pod: Json) -> dict[str, str]:
     """The claims of `layout.claims_of` that a container mounts, directly or through a sidecar."""
-    used = {one["name"] for container in _containers(pod["spec"]) for one in container.get("volumeMounts") or ()}
+    used = {mount["name"] for container in _containers(pod["spec"]) for mount in container.get("volumeMounts") or ()}
     return {volume: claim for volume, claim in layout.claims_of(pod).items() if {volume, own_name("data", volume)} & used}
 
 
 def inject(
     pod: Json, settings: Mapping[str, MountSettings], template: Template, unique: str, limit_ranges: Sequence[Json]
 ) -> Json:
-    """The pod with sidecars for the volumes in `settings`. A pod that has them already keeps them, with the changes of other
-    webhooks. `unique`: a random name, for the Secrets of ephemeral volumes. Raises ClientError."""
+    """Return a copy of the pod with sidecars for the volumes in `settings`. Raises ClientError.
+
+    Sidecars that the pod already has are kept, including changes by other webhooks. `unique` is a random string that is used to
+    name the Secrets of ephemeral volumes.
+    """
     pod = copy.deepcopy(pod)
     spec, claims = pod["spec"], layout.claims_of(pod)
     if spec.get("hostUsers") is False:
         raise ClientError(
             "a sidecar cannot mount in a user namespace; remove `hostUsers: false`, or use a node with the driver"
         )
-    given = {one["name"]: one for one in spec["volumes"]}
-    read_only = {name: bool((given[name].get("persistentVolumeClaim") or {}).get("readOnly")) for name in settings}
+    pod_volumes = {volume["name"]: volume for volume in spec["volumes"]}
+    read_only = {name: bool((pod_volumes[name].get("persistentVolumeClaim") or {}).get("readOnly")) for name in settings}
     volumes = [*template.additions.volumes]
     for name in settings:
-        earlier = given.get(own_name("secret", name), {}).get("secret", {}).get("secretName")
-        secret = layout.secret_name(claims[name]) if claims[name] else earlier or layout.secret_name(f"{unique}-{name}")
+        existing_secret = pod_volumes.get(own_name("secret", name), {}).get("secret", {}).get("secretName")
+        secret = layout.secret_name(claims[name]) if claims[name] else existing_secret or layout.secret_name(f"{unique}-{name}")
         volumes += _volumes(name, secret, read_only[name])
     names = {layout.PREPARE, layout.MOUNTER, *(own_name("fs", name) for name in settings)}
-    present = {one["name"]: one for one in spec.get("initContainers") or () if one["name"] in names}
+    present = {container["name"]: container for container in spec.get("initContainers") or () if container["name"] in names}
     if layout.INJECTED not in (pod["metadata"].get("labels") or {}):
-        _require_free(spec, names, {one["name"] for one in volumes})
-    spec["initContainers"] = [one for one in spec.get("initContainers") or () if one["name"] not in names]
+        _require_free(spec, names, {volume["name"] for volume in volumes})
+    spec["initContainers"] = [container for container in spec.get("initContainers") or () if container["name"] not in names]
     for container in _containers(spec):
         for mount in container.get("volumeMounts") or ():
             if mount["name"] in settings:
                 _redirect(mount, read_only[mount["name"]])
     sizing = Sizing.of(spec, limit_ranges)
-    ours = [
+    sidecars = [
         _prepare(list(settings), template, sizing),
-        *(_file_system(name, one, template, read_only[name], sizing) for name, one in settings.items()),
+        *(_file_system(name, mount_settings, template, read_only[name], sizing) for name, mount_settings in settings.items()),
         _mounter(read_only, template, sizing),
     ]
     if present.keys() == names:
-        ours = [present[one["name"]] for one in ours]
+        sidecars = [present[sidecar["name"]] for sidecar in sidecars]
     else:
-        sizing.make_room(spec, ours)
-    spec["initContainers"][:0] = ours
-    spec["volumes"] = list((given | {one["name"]: one for one in volumes}).values())
+        sizing.make_room(spec, sidecars)
+    spec["initContainers"][:0] = sidecars
+    spec["volumes"] = list((pod_volumes | {volume["name"]: volume for volume in volumes}).values())
     pod["metadata"]["labels"] = (pod["metadata"].get("labels") or {}) | {layout.INJECTED: "true"}
     return pod
 
@@ -105,9 +108,9 @@ def _containers(spec: Json) -> list[Json]:
 
 
 def _require_free(spec: Json, containers: set[str], volumes: set[str]) -> None:
-    for theirs, ours in ((_containers(spec), containers), (spec["volumes"], volumes)):
-        if taken := {one["name"] for one in theirs} & ours:
-            raise ClientError(f"the sidecars need the name {min(taken)}; rename that container or volume")
+    for existing, reserved in ((_containers(spec), containers), (spec["volumes"], volumes)):
+        if conflicts := {entry["name"] for entry in existing} & reserved:
+            raise ClientError(f"the sidecars need the name {min(conflicts)}; rename that container or volume")
 
 
 def _redirect(mount: Json, is_read_only: bool) -> None:
@@ -115,7 +118,8 @@ def _redirect(mount: Json, is_read_only: bool) -> None:
     key = "subPathExpr" if mount.get("subPathExpr") else "subPath"
     mount[key] = f"{MOUNTPOINT}/{mount[key]}" if mount.get(key) else MOUNTPOINT
     mount["name"] = own_name("data", mount["name"])
-    # Propagation delivers the replacement of a lost mount. It would be writable, whatever the volumeMount says.
+    # Propagation lets the container see the replacement of a lost mount. But a propagated mount ignores the volumeMount's
+    # readOnly, so skip it where only that flag prevents writes.
     if (is_read_only or not mount.get("readOnly")) and not mount.get("recursiveReadOnly"):
         mount.setdefault("mountPropagation", "HostToContainer")
 
@@ -140,7 +144,7 @@ def _volumes(volume: str, secret: str, read_only: bool) -> list[Json]:
     return [{"name": own_name(part, volume), **source} for part, source in sources.items()]
 
 
-def _container(name: str, template: Template, command: list[str], mounts: list[Json], **more: object) -> Json:
+def _container(name: str, template: Template, command: list[str], mounts: list[Json], **extra_fields: object) -> Json:
     return {
         "name": name,
         "image": template.image,
@@ -149,12 +153,12 @@ def _container(name: str, template: Template, command: list[str], mounts: list[J
         "volumeMounts": mounts,
         "securityContext": _UNPRIVILEGED,
         "terminationMessagePolicy": "FallbackToLogsOnError",
-        **more,
+        **extra_fields,
     }
 
 
-def _mount(part: str, volume: str, path: object, **more: object) -> Json:
-    return {"name": own_name(part, volume), "mountPath": str(path), **more}
+def _mount(part: str, volume: str, path: object, **extra_fields: object) -> Json:
+    return {"name": own_name(part, volume), "mountPath": str(path), **extra_fields}
 
 
 def _prepare(volumes: Sequence[str], template: Template, sizing: Sizing) -> Json:
@@ -162,12 +166,14 @@ def _prepare(volumes: Sequence[str], template: Template, sizing: Sizing) -> Json
     return _container(layout.PREPARE, template, ["true"], mounts, resources=sizing.mounter())
 
 
-def _file_system(volume: str, own: MountSettings, template: Template, read_only: bool, sizing: Sizing) -> Json:
+def _file_system(volume: str, claim_settings: MountSettings, template: Template, read_only: bool, sizing: Sizing) -> Json:
     """The container that serves a claim. Its URL comes from the Secret, because the claim may not be bound yet."""
-    given = {key: value for some in (template.defaults, own.mount_attributes()) for key, value in some.items() if value}
-    chosen, places = MountSettings.parse(DEFAULTS | given), Places.of()
+    overrides = {
+        key: value for layer in (template.defaults, claim_settings.mount_attributes()) for key, value in layer.items() if value
+    }
+    settings, places = MountSettings.parse(DEFAULTS | overrides), Places.of()
     script = f'set -f; exec keelfs mount $(cat {places.secret / layout.ARGUMENTS}) "$@"'.replace("$(", "$$(")
-    cache_bytes = 0 if chosen.cache == "none" else quantity(chosen.cache_size or "0")
+    cache_bytes = 0 if settings.cache == "none" else quantity(settings.cache_size or "0")
     arguments = [
         f"/{volume}",
         f"--state-dir={places.state}",
@@ -181,8 +187,8 @@ def _file_system(volume: str, own: MountSettings, template: Template, read_only:
         template,
         ["sh", "-c", script, "sh", *arguments, *(["-o", "ro"] if read_only else [])],
         [_mount(part, volume, path) for part, path in paths.items()],
-        image=chosen.mount_image or template.image,
-        resources=sizing.file_system(chosen, cache_bytes),
+        image=settings.mount_image or template.image,
+        resources=sizing.file_system(settings, cache_bytes),
         env=[{"name": "HOME", "value": "/tmp"}],
         restartPolicy="Always",
     )

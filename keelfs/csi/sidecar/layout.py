@@ -11,7 +11,7 @@ from keelfs.csi.names import PREFIX
 if TYPE_CHECKING:
     from keelfs.csi.api import Json
 
-WANTED: Final = f"{PREFIX}sidecar"  # a label of namespaces and pods: "true" or "false"
+SIDECAR_LABEL: Final = f"{PREFIX}sidecar"  # a label of namespaces and pods: "true" or "false"
 INJECTED: Final = f"{PREFIX}injected"  # a label of the pods that have sidecars
 
 PREPARE: Final = "keelfs-prepare"
@@ -20,13 +20,14 @@ MOUNTER: Final = "keelfs-mounter"
 CONTAINERS: Final = (PREPARE, MOUNTER, "keelfs-fs-")
 
 SECRET_TYPE: Final = f"{PREFIX}token"
-#: The keys of such a Secret. `arguments`: of `keelfs mount`, separated by blanks. `options`: mountOptions, by commas.
+#: The keys of such a Secret. `arguments` holds the arguments of `keelfs mount`, separated by spaces, and `options` holds the
+#: mountOptions, separated by commas.
 ARGUMENTS, OPTIONS, CA, TOKEN, READ_ONLY_TOKEN = "arguments", "options", "ca.crt", "token", "read-only-token"
 
-USER: Final = 65532  # and group, of the unprivileged containers
+USER: Final = 65532  # the UID and GID of the unprivileged containers
 TOP: Final = Path("/keelfs")  # in our containers
 KEY_DIR: Final = TOP / "key"  # in a claim's own container: holds the key of an encrypted volume
-READY: Final = "ready"  # a file in TOP: all claims are mounted
+READY: Final = "ready"  # a file that is created in TOP once all claims are mounted
 MOUNTPOINT: Final = "mnt"  # in `Places.data`
 READ_ONLY: Final = ":ro"  # follows a volume in the mounter's arguments
 
@@ -53,19 +54,19 @@ def secret_name(claim: str) -> str:
     return shortened(f"keelfs-token-{claim}", 253)
 
 
-def shortened(name: str, most: int) -> str:
-    """Shorten a name to `most` characters with a hash, so that different names stay different."""
-    if len(name) <= most:
+def shortened(name: str, max_length: int) -> str:
+    """Shorten a name to `max_length` characters with a hash, so that different names stay different."""
+    if len(name) <= max_length:
         return name
-    return f"{name[: most - 13].rstrip('.-')}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
+    return f"{name[: max_length - 13].rstrip('.-')}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
 
 
 def claims_of(pod: Json) -> dict[str, str]:
-    """The name of the claim for each such volume. That of an ephemeral one is empty while the pod has no name."""
-    name, found = pod["metadata"].get("name"), {}
+    """Map each claim-backed volume of a pod to its claim's name. An ephemeral claim's name is "" until the pod has a name."""
+    name, claims = pod["metadata"].get("name"), {}
     for volume in pod["spec"].get("volumes") or ():
         if source := volume.get("persistentVolumeClaim"):
-            found[volume["name"]] = source["claimName"]
+            claims[volume["name"]] = source["claimName"]
         elif volume.get("ephemeral"):
-            found[volume["name"]] = f"{name}-{volume['name']}" if name else ""
-    return found
+            claims[volume["name"]] = f"{name}-{volume['name']}" if name else ""
+    return claims

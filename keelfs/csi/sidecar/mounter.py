@@ -1,6 +1,6 @@
 """The privileged sidecar. It mounts, keeps a spare descriptor of each mount, and unmounts. It uses no network.
 
-It never accesses a mount, because it would wait for itself. It does not trust the state directories or the Secrets.
+It never accesses a mount, because that could deadlock. It does not trust the state directories or the Secrets.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.status import STATUS_FILE, HolderState, read_status
 
-#: For how long programs wait for a mount that has no holder. Then they get errors: the kubelet may be one of them, and it
-#: restarts no container of the pod while it waits.
+#: How long programs wait for a mount that has no holder before they get errors. The kubelet may be among them, and it restarts
+#: no container of the pod while it waits.
 ABANDONED_S: Final = 120.0
 _STEP_S: Final = 0.1
 _IDLE_STEP_S: Final = 0.5
@@ -36,7 +36,7 @@ _log = get_logger(__name__)
 
 
 class ClaimMount:
-    """The mount of one claim. `argument`: its volume, perhaps with `layout.READ_ONLY`."""
+    """The mount of one claim. `argument` is the name of its volume, optionally followed by `layout.READ_ONLY`."""
 
     def __init__(self, argument: str, top: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self.has_served = False  # programs may use the current mount
@@ -54,22 +54,25 @@ class ClaimMount:
                 _log.error("the mount is lost; open files give errors", volume=self._volume)
                 mount.close()
                 mount = self._mount()
-            # By force, because the kubelet's binds would keep the connection alive until all containers have ended.
+            # Force the unmount, because the kubelet's binds would keep the connection alive until all containers have exited.
             while mount_table.mounted_at(self._path) is not None:
                 kernel_mount.unmount(self._path, dead=True)
             with contextlib.closing(mount):
                 return not self.has_served or self._wait_until_stored(mount, listener)
 
     def _adopt(self) -> kernel_mount.KernelMount | None:
-        """The mount of this container's predecessor, if its holder is alive."""
-        if (found := mount_table.mounted_at(self._path)) is None:
+        """Adopt the mount of this container's previous run. Returns None if there is none, or if its holder is dead."""
+        if (mounted := mount_table.mounted_at(self._path)) is None:
             return None
         self.has_served = True
         fd = descriptors.fetch(self._places.state / descriptors.HOLDER_SOCKET)
-        return None if fd is None else kernel_mount.KernelMount(self._path, fd, found.device)
+        return None if fd is None else kernel_mount.KernelMount(self._path, fd, mounted.device)
 
     def _mount(self) -> kernel_mount.KernelMount:
-        """Mount the claim. A lost mount stays below: programs have binds of it, which only a mount on top of it reaches."""
+        """Mount the claim.
+
+        A lost mount is left underneath, because containers have binds of it, and only a mount on top of it propagates to them.
+        """
         if mount_table.mounted_at(self._path) is not None:
             if self.has_served:
                 kernel_mount.abort(self._path)
@@ -82,7 +85,7 @@ class ClaimMount:
         return kernel_mount.mount_over(self._path, options.for_kernel())
 
     def _keep(self, mount: kernel_mount.KernelMount, listener: socket.socket, stop: threading.Event) -> bool:
-        """Serve the spare until `stop`. False: the mount is lost."""
+        """Serve the spare descriptor until `stop` is set. Returns False if the mount is lost before that."""
         held_s = self._clock()
         while not stop.is_set():
             if descriptors.is_disconnected(mount.fd) or self._clock() - held_s > ABANDONED_S:
@@ -97,8 +100,11 @@ class ClaimMount:
         return True
 
     def _wait_until_stored(self, mount: kernel_mount.KernelMount, listener: socket.socket) -> bool:
-        """Wait until the holder ends, and return whether all data is stored. The file system's container gets SIGTERM when this
-        one ends. The pod's grace period bounds the wait."""
+        """Wait until the holder exits, and return whether all data is stored.
+
+        The wait is needed because the file system's container gets SIGTERM as soon as this container exits. The pod's grace
+        period bounds it.
+        """
         while self._has_holder():
             _give(listener, mount.fd, _STEP_S)
         status = read_status(self._places.state)
@@ -123,15 +129,15 @@ def run(arguments: Sequence[str], top: Path, stop: threading.Event) -> bool:
     """Call `ClaimMount.run` for several claims, and create the file `layout.READY` when all are mounted."""
     mounts = [ClaimMount(argument, top) for argument in arguments]
     with ThreadPoolExecutor(len(mounts)) as threads:
-        running = [threads.submit(_or_exit, one, stop) for one in mounts]
-        while not all(one.has_served for one in mounts) and not stop.wait(_STEP_S):
+        running = [threads.submit(_run_or_exit, mount, stop) for mount in mounts]
+        while not all(mount.has_served for mount in mounts) and not stop.wait(_STEP_S):
             pass
         if not stop.is_set():
             (top / layout.READY).touch()
-        return all(one.result() for one in running)
+        return all(future.result() for future in running)
 
 
-def _or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
+def _run_or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
     """Run a claim's mount. After an error, exit without unmounting the other claims, which the successor adopts."""
     try:
         return mount.run(stop)

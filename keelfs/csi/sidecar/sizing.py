@@ -1,4 +1,4 @@
-"""The requests and limits of sidecars. They follow the application's, so that what admits a pod admits it with sidecars too.
+"""Derives the sidecars' requests and limits from the application's, so that an admissible pod stays admissible.
 
 - A Guaranteed pod stays Guaranteed, or the kubelet would give its containers no cores of their own.
 - A sidecar has a CPU limit if all other containers have one, as a ResourceQuota on `limits.cpu` demands.
@@ -6,7 +6,7 @@
 - All amounts fit the namespace's LimitRanges for containers.
 - Pod-level resources grow by those of the sidecars.
 
-CPU counts in millicores, and the rest in bytes. Pure logic. Raises ClientError for a malformed quantity.
+CPU is in millicores, and other resources are in bytes. The functions do no I/O, and raise ClientError for a malformed quantity.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _CPU_REQUEST_MIN: Final = 100
 _CPU_REQUEST_MAX: Final = 900
 _CPU_LIMIT_MIN: Final = 500
 _CPU_LIMIT_MAX: Final = 2 * _CORE
-_LOG_BYTES: Final = 128 * _MIB  # with the takeover records
+_LOG_BYTES: Final = 128 * _MIB  # disk space for logs and takeover records
 
 
 class _Need(NamedTuple):
@@ -39,12 +39,15 @@ class _Need(NamedTuple):
 
     request: int
     limit: int  # 0: none
-    guaranteed: int  # both, in a Guaranteed pod
+    guaranteed: int  # both the request and the limit in a Guaranteed pod
 
 
 @dataclass(frozen=True, slots=True)
 class Sizing:
-    """Sizes one pod's sidecars. `cpu_request`, `cpu_limit`: of its application; the limit is 0 if a container has none."""
+    """Computes the resources of one pod's sidecars.
+
+    `cpu_request` and `cpu_limit` are the application's totals. The limit is 0 if any container has none.
+    """
 
     is_guaranteed: bool
     cpu_request: int
@@ -55,26 +58,31 @@ class Sizing:
     @classmethod
     def of(cls, spec: Json, limit_ranges: Sequence[Json]) -> Self:
         """Measure a pod's `spec` without sidecars. The API server has filled in the LimitRanges' defaults."""
-        everyone, running = [*(spec.get("initContainers") or ()), *spec["containers"]], _running(spec)
-        deciding = [spec] if _has_own_resources(spec) else everyone
-        has_limits = all(_limit(one, _CPU) for one in everyone)
+        all_containers, running = [*(spec.get("initContainers") or ()), *spec["containers"]], _running(spec)
+        qos_owners = [spec] if _has_own_resources(spec) else all_containers
+        has_limits = all(_limit(container, _CPU) for container in all_containers)
         return cls(
-            all(0 < _limit(one, name) == _request(one, name) for one in deciding for name in (_CPU, _MEMORY)),
-            _request(spec, _CPU) or sum(_request(one, _CPU) for one in running),
-            _limit(spec, _CPU) or has_limits * sum(_limit(one, _CPU) for one in running),
-            any(_limit(one, _DISK) for one in everyone),
-            tuple(one for found in limit_ranges for one in found["spec"].get("limits") or () if one["type"] == "Container"),
+            all(0 < _limit(owner, name) == _request(owner, name) for owner in qos_owners for name in (_CPU, _MEMORY)),
+            _request(spec, _CPU) or sum(_request(container, _CPU) for container in running),
+            _limit(spec, _CPU) or has_limits * sum(_limit(container, _CPU) for container in running),
+            any(_limit(container, _DISK) for container in all_containers),
+            tuple(
+                rule
+                for limit_range in limit_ranges
+                for rule in limit_range["spec"].get("limits") or ()
+                if rule["type"] == "Container"
+            ),
         )
 
-    def file_system(self, chosen: MountSettings, cache_bytes: int) -> Json:
+    def file_system(self, settings: MountSettings, cache_bytes: int) -> Json:
         """The `resources` of the container that serves a claim."""
-        cpu_limit, memory_limit = _amount(chosen.mount_cpu_limit, _CPU), _amount(chosen.mount_memory_limit, _MEMORY)
+        cpu_limit, memory_limit = _amount(settings.mount_cpu_limit, _CPU), _amount(settings.mount_memory_limit, _MEMORY)
         share = min(_clamped(self.cpu_request // 4, _CPU_REQUEST_MIN, _CPU_REQUEST_MAX), cpu_limit or _CPU_REQUEST_MAX)
-        cpu = _amount(chosen.mount_cpu_request, _CPU) if chosen.mount_cpu_request else share
+        cpu = _amount(settings.mount_cpu_request, _CPU) if settings.mount_cpu_request else share
         usual_limit = self.cpu_limit and _clamped(self.cpu_limit, _CPU_LIMIT_MIN, _CPU_LIMIT_MAX)
         needs = {
             _CPU: _Need(cpu, cpu_limit or usual_limit, cpu_limit or max(cpu, _CPU_LIMIT_MIN)),
-            _MEMORY: _Need(_amount(chosen.mount_memory_request, _MEMORY), memory_limit, memory_limit),
+            _MEMORY: _Need(_amount(settings.mount_memory_request, _MEMORY), memory_limit, memory_limit),
         }
         if self.limits_disk:  # the kubelet evicts a pod whose emptyDirs exceed the sum of its containers' limits
             needs[_DISK] = _Need(*[cache_bytes + _LOG_BYTES] * 3)
@@ -85,56 +93,59 @@ class Sizing:
         return self._resources({_CPU: _Need(50, _CPU_LIMIT_MIN, 200), _MEMORY: _Need(64 * _MIB, 128 * _MIB, 128 * _MIB)})
 
     def make_room(self, spec: Json, sidecars: Sequence[Json]) -> None:
-        """Add the sidecars to the pod-level resources in `spec`, if it has some. They are not in `spec` yet."""
+        """Add the sidecars' resources to the pod-level resources, if `spec` has any. The sidecars must not be in `spec` yet."""
         if not _has_own_resources(spec):
             return
         _confine(spec)
         running = _running({"initContainers": sidecars, "containers": ()})
         for name in (_CPU, _MEMORY):
             for side, read in (("requests", _request), ("limits", _limit)):
-                if own := read(spec, name):
-                    total = own + sum(read(one, name) for one in running)
-                    if self.is_guaranteed and name == _CPU and not own % _CORE:  # only whole cores can be exclusive
+                if amount := read(spec, name):
+                    total = amount + sum(read(sidecar, name) for sidecar in running)
+                    if self.is_guaranteed and name == _CPU and not amount % _CORE:  # only whole cores can be exclusive
                         total += -total % _CORE
                     spec["resources"].setdefault(side, {})[name] = _text(total, name)
 
     def _resources(self, needs: dict[str, _Need]) -> Json:
-        found: Json = {"requests": {}, "limits": {}}
+        resources: Json = {"requests": {}, "limits": {}}
         for name, need in needs.items():
             limit = need.guaranteed if self.is_guaranteed else need.limit
             limit = limit and max(limit, need.request)  # a class may set only the request
             request, limit = self._fitted(name, limit if self.is_guaranteed else need.request, limit)
-            found["requests"][name] = _text(request, name)
+            resources["requests"][name] = _text(request, name)
             if limit:
-                found["limits"][name] = _text(limit, name)
-        return found
+                resources["limits"][name] = _text(limit, name)
+        return resources
 
     def _fitted(self, name: str, request: int, limit: int) -> tuple[int, int]:
         def bounds(kind: str) -> list[str]:
-            return [one[kind][name] for one in self.ranges if name in (one.get(kind) or {})]
+            return [rule[kind][name] for rule in self.ranges if name in (rule.get(kind) or {})]
 
-        least = max((_amount(one, name) for one in bounds("min")), default=0)
-        most = min((_amount(one, name) for one in bounds("max")), default=max(request, limit, least))
-        limit = limit and _clamped(limit, least, most)
-        by_ratio = [-(-limit * 1000 // quantity(one, 1000)) for one in bounds("maxLimitRequestRatio")]
-        return _clamped(max([request, *by_ratio]), least, most), limit
+        minimum = max((_amount(bound, name) for bound in bounds("min")), default=0)
+        maximum = min((_amount(bound, name) for bound in bounds("max")), default=max(request, limit, minimum))
+        limit = limit and _clamped(limit, minimum, maximum)
+        by_ratio = [-(-limit * 1000 // quantity(bound, 1000)) for bound in bounds("maxLimitRequestRatio")]
+        return _clamped(max([request, *by_ratio]), minimum, maximum), limit
 
 
 def _confine(spec: Json) -> None:
-    """Keep the application to the pod's CPU limit as it was. Its threads would use up the sidecars' CPU time too."""
+    """Limit the application's containers to the pod's original CPU limit, so that they cannot use the sidecars' share."""
     if not (limit := _limit(spec, _CPU)):
         return
-    unlimited = [one for one in spec["containers"] if not _limit(one, _CPU)]
-    rest = max(0, _request(spec, _CPU) - sum(_request(one, _CPU) for one in _running(spec)))
-    for one in unlimited:
-        one["resources"] = resources = {"requests": {}, "limits": {}} | (one.get("resources") or {})
+    unlimited = [container for container in spec["containers"] if not _limit(container, _CPU)]
+    rest = max(0, _request(spec, _CPU) - sum(_request(container, _CPU) for container in _running(spec)))
+    for container in unlimited:
+        container["resources"] = resources = {"requests": {}, "limits": {}} | (container.get("resources") or {})
         resources["requests"].setdefault(_CPU, _text(rest // len(unlimited), _CPU))  # it would default to the limit
         resources["limits"][_CPU] = _text(limit, _CPU)
 
 
 def _running(spec: Json) -> list[Json]:
     """The containers that run together."""
-    return [*(one for one in spec.get("initContainers") or () if one.get("restartPolicy") == "Always"), *spec["containers"]]
+    return [
+        *(container for container in spec.get("initContainers") or () if container.get("restartPolicy") == "Always"),
+        *spec["containers"],
+    ]
 
 
 def _has_own_resources(spec: Json) -> bool:
@@ -148,10 +159,10 @@ def _limit(owner: Json, name: str) -> int:
 
 def _request(owner: Json, name: str) -> int:
     """The request for a resource, or else the API server's default, which some versions add only after the webhooks."""
-    if given := ((owner.get("resources") or {}).get("requests") or {}).get(name):
-        return _amount(given, name)
+    if explicit := ((owner.get("resources") or {}).get("requests") or {}).get(name):
+        return _amount(explicit, name)
     limit = _limit(owner, name)
-    return (limit and "containers" in owner and sum(_request(one, name) for one in _running(owner))) or limit
+    return (limit and "containers" in owner and sum(_request(container, name) for container in _running(owner))) or limit
 
 
 def _amount(text: str, name: str) -> int:
@@ -163,5 +174,5 @@ def _text(amount: int, name: str) -> str:
     return next(f"{amount // size}{unit}" for unit, size in units.items() if not amount % size)
 
 
-def _clamped(amount: int, least: int, most: int) -> int:
-    return min(max(amount, least), most)
+def _clamped(amount: int, minimum: int, maximum: int) -> int:
+    return min(max(amount, minimum), maximum)

@@ -27,9 +27,9 @@ from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, Secret, values
 from keelfs.csi.sidecar import layout
 
 _RETRY: Final = RetryPolicy(1.0, 120.0)
-_REWRITE_S: Final = 10.0  # at least, between the writes for new pods
+_REWRITE_S: Final = 10.0  # the minimum interval between writes that new pods trigger
 _ROUND_S: Final = 0.5
-_WRITES_MAX: Final = 8  # in a round
+_WRITES_PER_ROUND: Final = 8
 _LABEL_MAX: Final = 64
 
 _log = get_logger(__name__)
@@ -49,15 +49,20 @@ class User(NamedTuple):
 
     @classmethod
     def of(cls, pod: Json) -> User | None:
-        """A pod as a user of Secrets; None unless admission has allowed it a privileged mounter, and it has a node."""
+        """Return the User for a pod, or None unless the pod is scheduled and was admitted with a privileged mounter."""
         spec, metadata = pod["spec"], pod["metadata"]
-        mounters = [one for one in spec.get("initContainers") or () if one["name"] == layout.MOUNTER]
-        if not spec.get("nodeName") or not any(one.get("securityContext", {}).get("privileged") for one in mounters):
+        mounters = [container for container in spec.get("initContainers") or () if container["name"] == layout.MOUNTER]
+        if not spec.get("nodeName") or not any(
+            container.get("securityContext", {}).get("privileged") for container in mounters
+        ):
             return None
-        secrets = {one["name"]: one["secret"]["secretName"] for one in spec["volumes"] if "secret" in one}
-        named = ((claim, secrets.get(layout.own_name("secret", volume))) for volume, claim in layout.claims_of(pod).items())
+        secrets = {volume["name"]: volume["secret"]["secretName"] for volume in spec["volumes"] if "secret" in volume}
+        claim_secrets = (
+            (claim, secrets.get(layout.own_name("secret", volume))) for volume, claim in layout.claims_of(pod).items()
+        )
         return cls(
-            metadata["name"], tuple(NeededSecret(metadata["namespace"], claim, secret) for claim, secret in named if secret)
+            metadata["name"],
+            tuple(NeededSecret(metadata["namespace"], claim, secret) for claim, secret in claim_secrets if secret),
         )
 
 
@@ -70,7 +75,10 @@ class _Schedule:
 
 
 class Renewer:
-    """Renews the sidecars' tokens. Each webhook replica runs one; their tokens are interchangeable. `clock`: epoch seconds."""
+    """Renews the sidecars' tokens. Each webhook replica runs a renewer, and their tokens are interchangeable.
+
+    `clock` returns seconds since the epoch.
+    """
 
     def __init__(self, api: Api, ttl_s: int, clock: Callable[[], float] = time.time) -> None:
         self._api, self._ttl_s, self._clock = api, ttl_s, clock
@@ -92,7 +100,8 @@ class Renewer:
 
     def follow(self, users: dict[str, User]) -> None:
         """Schedule the Secrets of these users, given by uid. A new pod causes a write: its Secret may have been deleted."""
-        now_s, earlier, self._schedules = self._clock(), self._schedules, {}
+        now_s = self._clock()
+        earlier, self._schedules = self._schedules, {}
         for uid, user in users.items():
             for need in user.needs:
                 schedule = self._schedules.setdefault(need, earlier.get(need) or _Schedule(now_s))
@@ -102,23 +111,26 @@ class Renewer:
         self._users = users
 
     async def write_due(self) -> None:
-        """Write the Secrets that are due, the latest first: after a start all are due, and a new pod should not wait."""
+        """Write the Secrets that are due, the most recently due first.
+
+        After a restart all Secrets are due, and a new pod should not wait behind them.
+        """
         now_s = self._clock()
         due = sorted((item for item in self._schedules.items() if item[1].due_s <= now_s), key=lambda item: -item[1].due_s)
         due.sort(key=lambda item: item[1].failures > 0)  # failing ones must not crowd out the others
-        await asyncio.gather(*(self._renew(*item) for item in due[:_WRITES_MAX]))
+        await asyncio.gather(*(self._renew(*item) for item in due[:_WRITES_PER_ROUND]))
 
     async def _renew(self, need: NeededSecret, schedule: _Schedule) -> None:
         schedule.tried_s = now_s = self._clock()
         try:
             await _write(self._api, need, now_s, self._ttl_s)
-        except Exception as failure:  # one odd object must not stop the webhook; the message might quote a Secret
+        except Exception as failure:  # one bad object must not stop the webhook; the message might quote a Secret
             error = failure if isinstance(failure, ClientError) else f"an unexpected {type(failure).__name__}; check the Secret"
             schedule.due_s, schedule.failures = now_s + _RETRY.delay_s(schedule.failures), schedule.failures + 1
             _log.warning("no token was written", namespace=need.namespace, claim=need.claim, why=str(error))
             pod = {"name": self._users[schedule.pod].name, "namespace": need.namespace, "uid": schedule.pod}
-            why = f"no token for the claim {need.claim}: {error}"
-            await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, "TokenFailed", why, warning=True)
+            message = f"no token for the claim {need.claim}: {error}"
+            await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, "TokenFailed", message, warning=True)
         else:
             schedule.due_s, schedule.failures = now_s + self._ttl_s / 3, 0
 
@@ -130,23 +142,25 @@ async def _write(api: Api, need: NeededSecret, now_s: float, ttl_s: int) -> None
     if claim is None or volume is None or not _is_bound(claim, volume):
         raise ClientError("it is not bound to a PersistentVolume of KeelFS; see `kubectl describe pvc`")
     reference = volume["spec"]["csi"].get("nodeStageSecretRef", {})
-    found = await api.get(kinds.SECRET, reference.get("name", ""), reference.get("namespace", ""))
-    if reference and found is None:
+    secret_object = await api.get(kinds.SECRET, reference.get("name", ""), reference.get("namespace", ""))
+    if reference and secret_object is None:
         raise ClientError(f"the Secret {reference['namespace']}/{reference['name']} does not exist; create it")
-    secret = Secret.parse(values(found or {}))
+    secret = Secret.parse(values(secret_object or {}))
     if secret.volume_keys and need.namespace not in secret.key_namespaces:
-        why = "a sidecar would give this namespace the key of the whole volume"
-        raise ClientError(f"{why}; use a node with the driver, or add the namespace to {KEY_NAMESPACES} in the class's Secret")
+        message = "a sidecar would give this namespace the key of the whole volume"
+        raise ClientError(
+            f"{message}; use a node with the driver, or add the namespace to {KEY_NAMESPACES} in the class's Secret"
+        )
     label = layout.shortened(f"{need.namespace}.{need.claim}", _LABEL_MAX)
     owner = {"apiVersion": "v1", "kind": kinds.CLAIM.name, "name": need.claim, "uid": claim["metadata"]["uid"]}
-    new = {
+    manifest = {
         "metadata": {"name": need.secret, "namespace": need.namespace, "ownerReferences": [owner]},
         "type": layout.SECRET_TYPE,  # a type cannot be changed, so this never replaces another kind of Secret
         "stringData": _contents(volume["spec"], secret, label, now_s, ttl_s),
     }
     for write, harmless in ((api.replace, HTTPStatus.NOT_FOUND), (api.create, HTTPStatus.CONFLICT)):
         try:
-            await write(kinds.SECRET, new)
+            await write(kinds.SECRET, manifest)
             return
         except ApiError as error:
             if error.status != harmless:  # a conflict: another replica was faster
@@ -162,19 +176,20 @@ def _is_bound(claim: Json, volume: Json) -> bool:
 
 def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int) -> dict[str, str]:
     """The contents of a sidecar's Secret. `volume` is the spec of a PersistentVolume. Raises ClientError."""
-    place = VolumeAttributes.parse(volume["csi"].get("volumeAttributes") or {})
+    attributes = VolumeAttributes.parse(volume["csi"].get("volumeAttributes") or {})
     forced = ["ro"] if volume["csi"].get("readOnly") or volume.get("accessModes") == ["ReadOnlyMany"] else []
     options, files = CsiMountOptions.parse([*volume.get("mountOptions", ()), *forced]), layout.Places.of().secret
     read_only = options.for_kernel().read_only
     access = ["--insecure"] if secret.insecure else [f"--token-file={files / layout.TOKEN}", f"--tls-ca={files / layout.CA}"]
     key_files = {VOLUME_KEY: secret.key_file} if secret.volume_keys else {}
-    # Not --key-file: only the mode 0444 lets the container's user read a Secret. The arguments cannot hold a blank.
+    # --key-file does not work here, because the container's user can only read a Secret with mode 0444. The command uses `<`
+    # because an argument cannot contain a space.
     access += [f"--key-command=cat<{layout.KEY_DIR / name}" for name in key_files]
-    sign = partial(secret.token, place.volume, place.path, label, now_s, ttl_s, attached=place.attached)
+    sign = partial(secret.token, attributes.volume, attributes.path, label, now_s, ttl_s, attached=attributes.attached)
     tokens = {
         key: "" if secret.insecure else sign(read_only=flag)
         for key, flag in ((layout.TOKEN, read_only), (layout.READ_ONLY_TOKEN, True))
     }
-    arguments = " ".join([str(secret.url(place.volume, place.path)), *access, *options.arguments()])
+    arguments = " ".join([str(secret.url(attributes.volume, attributes.path)), *access, *options.arguments()])
     settings = {layout.ARGUMENTS: arguments, layout.OPTIONS: ",".join(options.words), layout.CA: secret.public_ca}
     return settings | tokens | key_files

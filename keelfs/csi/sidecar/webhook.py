@@ -29,12 +29,14 @@ from keelfs.metrics.endpoint import serving_in_client
 from keelfs.metrics.process import BASIC
 
 _BODY_BYTES_MAX: Final = 2 << 20
-#: A pod with hundreds of containers has fewer. Each takes up to some 200 bytes once it is parsed.
+#: The maximum number of JSON values in a request. Even a pod with hundreds of containers has fewer. Each value takes up to
+#: about 200 bytes once it is parsed.
 _VALUES_MAX: Final = 1 << 16
 _BODY_S: Final = 10.0
 _CERTIFICATE_EVERY_S: Final = 30.0
 _RETRY: Final = RetryPolicy(1.0, _CERTIFICATE_EVERY_S)
-#: The server ends idle connections, and a request that met such an end would let a pod in without its sidecars.
+#: Disables keep-alive. The server closes idle connections, and a request that raced with such a close would fail, which would
+#: admit a pod without its sidecars.
 _CLOSE: Final = {"Connection": "close"}
 
 _log = get_logger(__name__)
@@ -57,8 +59,8 @@ def _parsed(body: bytes) -> Any:
     """Parse JSON, unless it has too many values. Raises ValueError."""
     text = body.decode()
     parts = text.replace("\\\\", "").replace('\\"', "").split('"', 4 * _VALUES_MAX)
-    outside = "".join(parts[::2])  # of strings
-    if sum(map(outside.count, ",[{")) > _VALUES_MAX:
+    outside_strings = "".join(parts[::2])
+    if sum(map(outside_strings.count, ",[{")) > _VALUES_MAX:
         raise ValueError("too many values")
     return json.loads(text)
 
@@ -79,9 +81,9 @@ async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s:
     config.ssl = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     certificate = WebhookCertificate(api, config.ssl)
     await _refresh(certificate)
-    with web_server.on_port(host, port) as listening:
+    with web_server.listen_on(host, port) as listening:
         async with serving_in_client(metrics, BASIC, None), asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one) for one in (_keep_fresh(certificate), Renewer(api, token_ttl_s).run())]
+            tasks = [group.create_task(job) for job in (_keep_fresh(certificate), Renewer(api, token_ttl_s).run())]
             await web_server.serve(config, listening, lambda: _log.info("serving", port=port))
             for task in tasks:
                 task.cancel()

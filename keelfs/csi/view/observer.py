@@ -1,6 +1,6 @@
-"""Follows the Kubernetes cluster for the dashboard, at a load that does not depend on its visitors.
+"""Watches the Kubernetes cluster for the dashboard, with a load that is independent of the number of visitors.
 
-The first visit starts one list and one watch for each of seven kinds. They end some minutes after the last visit.
+The first visit starts one list and one watch for each of seven resource kinds. They stop a few minutes after the last visit.
 """
 
 from __future__ import annotations
@@ -22,54 +22,60 @@ from keelfs.csi.view.survey import ClusterRecords, Survey
 
 IDLE_S: Final = 600.0
 FRESH_S: Final = 2.0
-_FRESH_FACTOR: Final = 20  # times the duration of a survey, so that surveys take little of the dashboard's time
-_LISTING_S: Final = 10.0  # for how long after their start visits wait for the first lists
+_FRESH_FACTOR: Final = 20  # a survey is cached for this multiple of its duration, which bounds the time spent on surveys
+_LISTING_S: Final = 10.0  # how long after the informers start a visit still waits for their first lists
 _IDLE_CHECK_S: Final = 1.0
 
 
 class KubernetesObserver:
-    """Follows the objects in Kubernetes, on one event loop. `namespace`: of the driver. `clock`: seconds since the epoch."""
+    """Watches Kubernetes objects. It must be used from a single event loop.
+
+    `namespace` is the driver's namespace. `clock` returns seconds since the epoch.
+    """
 
     def __init__(self, api: Api, namespace: str, clock: Callable[[], float] = time.time) -> None:
         self.namespace: Final = namespace
         self._api = api
         self._clock = clock
-        self._followed: dict[str, Informer[Any]] = {}  # by field of ClusterRecords
+        self._informers: dict[str, Informer[Any]] = {}  # by field of ClusterRecords
         self._following = BackgroundTasks()
         self._visited_s = 0.0
         self._listed_by_s = 0.0  # on the loop's clock
-        self._surveys: dict[frozenset[records.Limit], tuple[Survey, float]] = {}  # with the end of their freshness
+        self._surveys: dict[frozenset[records.Limit], tuple[Survey, float]] = {}  # each with its expiry time
 
     @property
     def trouble(self) -> str:
-        return next((one.trouble for one in self._followed.values() if one.trouble), "")
+        return next((informer.trouble for informer in self._informers.values() if informer.trouble), "")
 
-    async def wake(self, patience_s: float = _LISTING_S) -> None:
-        """Call this first in each visit. Raises ClientError if not everything is listed within `patience_s`."""
+    async def wake(self, timeout_s: float = _LISTING_S) -> None:
+        """Start the watches if necessary, and wait for their first lists. Call this at the start of each visit.
+
+        Raises ClientError if the lists are not complete within `timeout_s`.
+        """
         now_s = asyncio.get_running_loop().time()
         self._visited_s = self._clock()
         if not self._following.is_busy:
-            self._followed = self._everything()
+            self._informers = self._new_informers()
             self._following.start(self._follow())
             self._listed_by_s = now_s + _LISTING_S
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(min(self._listed_by_s, now_s + patience_s)):
-                for one in self._followed.values():
-                    if not one.is_listed:
-                        await one.changed.wait()
-        if not all(one.is_listed for one in self._followed.values()):
+            async with asyncio.timeout_at(min(self._listed_by_s, now_s + timeout_s)):
+                for informer in self._informers.values():
+                    if not informer.is_listed:
+                        await informer.changed.wait()
+        if not all(informer.is_listed for informer in self._informers.values()):
             raise ClientError(self.trouble or "the lists of Kubernetes are still loading", exit_code=ExitCode.UNAVAILABLE)
 
     def survey(self, limits: frozenset[records.Limit]) -> Survey:
         now_s = self._clock()
-        self._surveys = {key: kept for key, kept in self._surveys.items() if now_s < kept[1]}
+        self._surveys = {key: cached for key, cached in self._surveys.items() if now_s < cached[1]}
         if limits not in self._surveys:
-            found = ClusterRecords(**{name: one.by_uid.values() for name, one in self._followed.items()})
-            made = Survey(found, limits, self.namespace, now_s)
-            self._surveys[limits] = made, now_s + max(FRESH_S, _FRESH_FACTOR * (self._clock() - now_s))
+            cluster_records = ClusterRecords(**{name: informer.by_uid.values() for name, informer in self._informers.items()})
+            survey = Survey(cluster_records, limits, self.namespace, now_s)
+            self._surveys[limits] = survey, now_s + max(FRESH_S, _FRESH_FACTOR * (self._clock() - now_s))
         return self._surveys[limits][0]
 
-    def _everything(self) -> dict[str, Informer[Any]]:
+    def _new_informers(self) -> dict[str, Informer[Any]]:
         api = self._api
         return {
             "pods": Informer(api, kinds.POD, records.Pod.of, fields="status.phase!=Succeeded"),
@@ -83,7 +89,7 @@ class KubernetesObserver:
 
     async def _follow(self) -> None:
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one.run()) for one in self._followed.values()]
+            tasks = [group.create_task(informer.run()) for informer in self._informers.values()]
             while self._clock() < self._visited_s + IDLE_S:  # noqa: ASYNC110  # the clock is a parameter
                 await asyncio.sleep(_IDLE_CHECK_S)
             for task in tasks:

@@ -23,15 +23,20 @@ def _time_s(text: str | None) -> float:
     return datetime.datetime.fromisoformat(text).timestamp() if text else 0.0
 
 
-def _condition(found: Json, kind: str) -> Json:
-    return next((one for one in found.get("status", {}).get("conditions") or () if one["type"] == kind), {})
+def _condition(resource: Json, kind: str) -> Json:
+    return next(
+        (condition for condition in resource.get("status", {}).get("conditions") or () if condition["type"] == kind), {}
+    )
 
 
 def _pinned_to(spec: Json) -> str:
     """The only node that a pod's affinity allows, or ""."""
     required = spec.get("affinity", {}).get("nodeAffinity", {}).get("requiredDuringSchedulingIgnoredDuringExecution", {})
     names = [
-        name for term in required.get("nodeSelectorTerms", ()) for one in term.get("matchFields", ()) for name in one["values"]
+        name
+        for term in required.get("nodeSelectorTerms", ())
+        for requirement in term.get("matchFields", ())
+        for name in requirement["values"]
     ]
     return names[0] if len(names) == 1 else ""
 
@@ -39,27 +44,35 @@ def _pinned_to(spec: Json) -> str:
 class PodContainer(NamedTuple):
     name: str
     waiting: str  # the reason, such as CrashLoopBackOff
-    ended: str  # the reason of its last end, such as OOMKilled
+    ended: str  # the reason for its last failed exit, such as OOMKilled
     ended_s: float
-    said: str  # why it waits, or its last words
+    detail: str  # its last line of output, or why it is waiting
     restarts: int
 
     @classmethod
     def of(cls, status: Json) -> PodContainer:
         state = status.get("state", {})
-        waiting, end = state.get("waiting", {}), state.get("terminated") or status.get("lastState", {}).get("terminated", {})
-        last_words = end.get("message", "").strip().rpartition("\n")[2] if end.get("exitCode") else ""
-        said = abridged(last_words or waiting.get("message", ""), _TEXT_MAX) if "running" not in state else ""
-        ended = end.get("reason", "") if end.get("exitCode") else ""
+        waiting, termination = (
+            state.get("waiting", {}),
+            state.get("terminated") or status.get("lastState", {}).get("terminated", {}),
+        )
+        last_line = termination.get("message", "").strip().rpartition("\n")[2] if termination.get("exitCode") else ""
+        detail = abridged(last_line or waiting.get("message", ""), _TEXT_MAX) if "running" not in state else ""
+        ended = termination.get("reason", "") if termination.get("exitCode") else ""
         return cls(
-            status["name"], waiting.get("reason", ""), ended, _time_s(end.get("finishedAt")), said, status["restartCount"]
+            status["name"],
+            waiting.get("reason", ""),
+            ended,
+            _time_s(termination.get("finishedAt")),
+            detail,
+            status["restartCount"],
         )
 
 
 class Mounted(NamedTuple):
     """What a mount pod serves."""
 
-    mount: str  # its successors have the same
+    mount: str  # the mount's ID, which successor pods share
     volume: str
     path: str
     sharing: str
@@ -78,7 +91,7 @@ class Pod(NamedTuple):
     created_s: float
     deadline_s: float  # the end of its grace period, if it is being deleted
     reason: str  # such as Evicted or Unschedulable
-    said: str
+    detail: str
     claims: tuple[str, ...]
     has_sidecars: bool
     mounted: Mounted | None  # of a mount pod
@@ -87,20 +100,24 @@ class Pod(NamedTuple):
     @classmethod
     def of(cls, pod: Json) -> Pod | None:
         metadata, spec, status = pod["metadata"], pod["spec"], pod.get("status", {})
-        labels, notes = metadata.get("labels") or {}, metadata.get("annotations") or {}
+        labels, pod_annotations = metadata.get("labels") or {}, metadata.get("annotations") or {}
         claims = tuple(layout.claims_of(pod).values())
         mounted = None
         if MOUNT_LABEL in labels:
             volume, path, sharing, handle = (
-                notes.get(key, "") for key in (MOUNT_VOLUME, MOUNT_PATH, MOUNT_SHARING, MOUNT_HANDLE)
+                pod_annotations.get(key, "") for key in (MOUNT_VOLUME, MOUNT_PATH, MOUNT_SHARING, MOUNT_HANDLE)
             )
             mounted = Mounted(labels[MOUNT_LABEL], volume, path.strip("/"), sharing, handle)
         elif not claims:
             return None
         statuses = [*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())]
-        ours = [one for one in statuses if mounted or (layout.INJECTED in labels and one["name"].startswith(layout.CONTAINERS))]
+        keelfs_statuses = [
+            container
+            for container in statuses
+            if mounted or (layout.INJECTED in labels and container["name"].startswith(layout.CONTAINERS))
+        ]
         scheduling = _condition(pod, "PodScheduled")
-        why = scheduling if scheduling.get("status") == "False" else status
+        cause = scheduling if scheduling.get("status") == "False" else status
         return cls(
             uid=metadata["uid"],
             namespace=metadata["namespace"],
@@ -108,16 +125,19 @@ class Pod(NamedTuple):
             node=spec.get("nodeName") or (_pinned_to(spec) if mounted else ""),
             phase=status.get("phase", "Pending"),
             ready=_condition(pod, "Ready").get("status") == "True",
-            started=any(one not in ours and (one.get("containerID") or one["restartCount"]) for one in statuses),
+            started=any(
+                container not in keelfs_statuses and (container.get("containerID") or container["restartCount"])
+                for container in statuses
+            ),
             has_volumes=_condition(pod, "PodReadyToStartContainers").get("status") == "True",
             created_s=_time_s(metadata.get("creationTimestamp")),
             deadline_s=_time_s(metadata.get("deletionTimestamp")),
-            reason=why.get("reason", ""),
-            said=abridged(why.get("message", ""), _TEXT_MAX),
+            reason=cause.get("reason", ""),
+            detail=abridged(cause.get("message", ""), _TEXT_MAX),
             claims=claims,
             has_sidecars=layout.INJECTED in labels,
             mounted=mounted,
-            containers=tuple(map(PodContainer.of, ours)),
+            containers=tuple(map(PodContainer.of, keelfs_statuses)),
         )
 
     @property
@@ -176,18 +196,18 @@ class PersistentVolume(NamedTuple):
     sharing: str
 
     @classmethod
-    def of(cls, found: Json) -> PersistentVolume | None:
-        source = found["spec"].get("csi", {})
+    def of(cls, resource: Json) -> PersistentVolume | None:
+        source = resource["spec"].get("csi", {})
         if source.get("driver") != DRIVER:
             return None
-        given = source.get("volumeAttributes") or {}
-        place = given.get("volume", ""), given.get("path", "").strip("/")
-        sharing = "claim" if in_snapshot(place[1]) else given.get("mountSharing", "claim")
-        return cls(found["metadata"]["name"], source["volumeHandle"], *place, sharing)
+        attributes = source.get("volumeAttributes") or {}
+        place = attributes.get("volume", ""), attributes.get("path", "").strip("/")
+        sharing = "claim" if in_snapshot(place[1]) else attributes.get("mountSharing", "claim")
+        return cls(resource["metadata"]["name"], source["volumeHandle"], *place, sharing)
 
     @property
     def mark(self) -> str:
-        """The name by which the KeelFS servers know the volume, if the controller has created it: its first name."""
+        """The name by which the KeelFS servers know a provisioned volume, which is its original name."""
         return self.handle.rpartition(":")[2]
 
     def is_served_by(self, mounted: Mounted) -> bool:
@@ -213,9 +233,9 @@ class StorageClass(NamedTuple):
     waits_for_pod: bool
 
     @classmethod
-    def of(cls, found: Json) -> StorageClass:
-        waits = found.get("volumeBindingMode") == "WaitForFirstConsumer"
-        return cls(found["metadata"]["name"], found["provisioner"] == DRIVER, waits)
+    def of(cls, resource: Json) -> StorageClass:
+        waits = resource.get("volumeBindingMode") == "WaitForFirstConsumer"
+        return cls(resource["metadata"]["name"], resource["provisioner"] == DRIVER, waits)
 
 
 class Node(NamedTuple):
@@ -229,14 +249,14 @@ class Node(NamedTuple):
 
 def node_with_driver(csi_node: Json) -> str | None:
     """The node's name, if KeelFS has registered with its kubelet."""
-    has_driver = any(one["name"] == DRIVER for one in csi_node["spec"].get("drivers") or ())
+    has_driver = any(driver["name"] == DRIVER for driver in csi_node["spec"].get("drivers") or ())
     return str(csi_node["metadata"]["name"]) if has_driver else None
 
 
 class WarningEvent(NamedTuple):
     """A warning about a pod or a claim."""
 
-    about: str  # a uid
+    about: str  # the UID of the pod or claim
     kind: str
     namespace: str
     name: str

@@ -1,6 +1,7 @@
-"""The likely cause of each problem, and what to do. The first rule that fits applies, so specific ones come first.
+"""The likely cause and the remedy of each problem. The first matching rule applies, so specific rules come first.
 
-Commands stand between backticks. {namespace}, {name} and {node} are the object's; {driver} is the driver's namespace.
+In the texts, commands are enclosed in backticks. {namespace}, {name} and {node} refer to the object, and {driver} to the
+driver's namespace.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ if TYPE_CHECKING:
 
     from keelfs.csi.view.records import Claim, Limit, Node, Pod, StorageClass, WarningEvent
 
-PATIENCE_S: Final = 60.0  # before a wait without any message counts as a problem
+OVERDUE_S: Final = 60.0  # how long an object may wait without a message before that counts as a problem
 RECENT_S: Final = 15 * 60.0  # for how long a past failure is shown
 _NOT_PULLED: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
 _SCHEDULING_S: Final = 20.0  # the driver makes room for a new mount pod within this time
 _ERRORS: Final = ("FailedMount", "TokenFailed", "ProvisioningFailed", "VolumeMismatch")  # reasons of events that explain a wait
-#: These say only that something takes long.
+#: Messages that report only a delay, and not its cause.
 _VAGUE: Final = re.compile(r'DeadlineExceeded|code = Aborted|the mount pod is starting|secret "keelfs-token-\S+ not found')
 _VOLUME: Final = re.compile(r'for volume "([^"]+)"')
 
 
 @dataclass(frozen=True)
 class Case:
-    """A pod or a claim, and its surroundings."""
+    """A pod or a claim to diagnose, with its related objects."""
 
     now_s: float
     events: Sequence[WarningEvent] = ()  # the newest first
@@ -37,21 +38,21 @@ class Case:
     node: Node | None = None  # of the pod; None if it has none, or the node is gone
     has_driver: bool = True  # on that node
     volumes: Collection[str] = ()  # the names of the pod's PersistentVolumes of KeelFS
-    mounts: Sequence[Pod] = ()  # that serve the pod
+    mounts: Sequence[Pod] = ()  # the mount pods that serve the pod
     has_predecessor: bool = False  # of a mount pod: an older one still runs
     claim: Claim | None = None
     storage_class: StorageClass | None = None  # of the claim
-    users: int = 0  # the pods of the claim
+    users: int = 0  # the number of pods that use the claim
     own_limit: Limit | None = None  # the claim's size, if it is nearly used up
-    outer_limit: Limit | None = None  # another one that applies to the claim, if it is reached
+    outer_limit: Limit | None = None  # another limit that applies to the claim, if it is reached
 
     @cached_property
     def is_starting(self) -> bool:
-        """Whether the pod waits for its volumes. One that has them may still wait for its image."""
+        """Whether the pod waits for its volumes. A pod that has them may still wait for its image."""
         pod = self.pod
         if pod is None or pod.phase != "Pending" or pod.started or pod.has_volumes or pod.deadline_s:
             return False
-        return not pod.has_sidecars or all(one.waiting and not one.restarts for one in pod.containers)
+        return not pod.has_sidecars or all(container.waiting and not container.restarts for container in pod.containers)
 
     @cached_property
     def is_unbound(self) -> bool:
@@ -59,20 +60,30 @@ class Case:
 
     @cached_property
     def messages(self) -> list[str]:
-        """The errors that still apply. Events outlast their causes, so only the newest counts, while the object waits."""
-        own = [one.said for one in self.pod.containers] if self.pod else []
-        about = self.pod or self.claim
-        told = [one.message for one in self.events if self._is_our_error(one)] if self.is_starting or self.is_unbound else []
-        precise = [text for text in told if not _VAGUE.search(text)]
-        newest = (precise or (told if about and _is_overdue(self, about.created_s) else []))[:1]
-        return [text for text in (*own, *newest) if text and not text.startswith("back-off")]
+        """The error messages that still apply.
+
+        Events outlast their causes, so only the newest event counts, and only while the object is still waiting.
+        """
+        container_messages = [container.detail for container in self.pod.containers] if self.pod else []
+        subject = self.pod or self.claim
+        event_messages = (
+            [event.message for event in self.events if self._is_our_error(event)] if self.is_starting or self.is_unbound else []
+        )
+        precise = [text for text in event_messages if not _VAGUE.search(text)]
+        if precise:
+            newest = precise[:1]
+        elif subject and _is_overdue(self, subject.created_s):
+            newest = event_messages[:1]
+        else:
+            newest = []
+        return [text for text in (*container_messages, *newest) if text and not text.startswith("back-off")]
 
     def _is_our_error(self, event: WarningEvent) -> bool:
         """Whether an event is an error of KeelFS. FailedMount also covers Secrets, ConfigMaps and other drivers' volumes."""
         if event.reason != "FailedMount" or (self.pod and self.pod.mounted):
             return event.reason in _ERRORS
-        named = _VOLUME.search(event.message)
-        return bool(named and named[1] in self.volumes) or 'secret "keelfs-token-' in event.message
+        match = _VOLUME.search(event.message)
+        return bool(match and match[1] in self.volumes) or 'secret "keelfs-token-' in event.message
 
 
 class ProblemRule(NamedTuple):
@@ -80,7 +91,7 @@ class ProblemRule(NamedTuple):
     level: str  # "down": programs cannot work; or "warn"
     cause: str
     remedy: str
-    evidence: Callable[[Case], object]  # false if the rule does not fit; a text is shown
+    evidence: Callable[[Case], object]  # returns a false value if the rule does not match; a string is shown to the user
 
 
 class Diagnosis(NamedTuple):
@@ -88,29 +99,31 @@ class Diagnosis(NamedTuple):
     evidence: str
 
 
-def _says(pattern: str) -> Callable[[Case], object]:
+def _message_matching(pattern: str) -> Callable[[Case], object]:
     compiled = re.compile(pattern, re.IGNORECASE)
     return lambda case: next(filter(compiled.search, case.messages), "")
 
 
 def _event(reason: str) -> Callable[[Case], object]:
-    return lambda case: next((one.message for one in case.events if one.reason == reason and _is_recent(case, one.last_s)), "")
+    return lambda case: next(
+        (event.message for event in case.events if event.reason == reason and _is_recent(case, event.last_s)), ""
+    )
 
 
-def _of_pod(fits: Callable[[Case, Pod], object]) -> Callable[[Case], object]:
-    return lambda case: case.pod and fits(case, case.pod)
+def _of_pod(predicate: Callable[[Case, Pod], object]) -> Callable[[Case], object]:
+    return lambda case: case.pod and predicate(case, case.pod)
 
 
-def _of_claim(fits: Callable[[Case, Claim], object]) -> Callable[[Case], object]:
-    return lambda case: case.claim and fits(case, case.claim)
+def _of_claim(predicate: Callable[[Case, Claim], object]) -> Callable[[Case], object]:
+    return lambda case: case.claim and predicate(case, case.claim)
 
 
 def _is_recent(case: Case, time_s: float) -> bool:
     return case.now_s - time_s < RECENT_S
 
 
-def _is_overdue(case: Case, time_s: float, patience_s: float = PATIENCE_S) -> bool:
-    return 0 < time_s < case.now_s - patience_s
+def _is_overdue(case: Case, time_s: float, timeout_s: float = OVERDUE_S) -> bool:
+    return 0 < time_s < case.now_s - timeout_s
 
 
 def _unmounted(case: Case, pod: Pod) -> bool:
@@ -118,21 +131,23 @@ def _unmounted(case: Case, pod: Pod) -> bool:
 
 
 def _not_pulled(case: Case, pod: Pod) -> object:
-    own = (one.said or one.waiting for one in pod.containers if one.waiting in _NOT_PULLED)
-    return next(own, "") or next((text for text in case.messages if any(reason in text for reason in _NOT_PULLED)), "")
+    pull_errors = (container.detail or container.waiting for container in pod.containers if container.waiting in _NOT_PULLED)
+    return next(pull_errors, "") or next((text for text in case.messages if any(reason in text for reason in _NOT_PULLED)), "")
 
 
 def _out_of_memory(case: Case, pod: Pod) -> object:
-    """The evidence of a recent OOM kill. The CSI node plugin replaces such a mount pod, and then only its event tells."""
-    told = (one for one in case.events if "OOMKilled" in one.message)
-    ends = (one for each in (pod, *case.mounts) for one in each.containers if one.ended == "OOMKilled")
-    return next((one.message for one in told if _is_recent(case, one.last_s)), "") or any(
-        _is_recent(case, one.ended_s) for one in ends
-    )
+    """Return the evidence of a recent OOM kill.
+
+    Events are checked too, because the CSI node plugin replaces a killed mount pod, and then only the event remains.
+    """
+    oom_events = (event for event in case.events if "OOMKilled" in event.message)
+    containers = (container for candidate in (pod, *case.mounts) for container in candidate.containers)
+    message = next((event.message for event in oom_events if _is_recent(case, event.last_s)), "")
+    return message or any(container.ended == "OOMKilled" and _is_recent(case, container.ended_s) for container in containers)
 
 
 def _lacks_memory(case: Case, pod: Pod) -> object:
-    is_looping = any(one.waiting == "CrashLoopBackOff" and one.ended == "OOMKilled" for one in pod.containers)
+    is_looping = any(container.waiting == "CrashLoopBackOff" and container.ended == "OOMKilled" for container in pod.containers)
     is_blocked = case.is_starting and (case.messages or _event("MountRestarted")(case))
     return (is_looping or is_blocked) and _out_of_memory(case, pod)
 
@@ -140,7 +155,7 @@ def _lacks_memory(case: Case, pod: Pod) -> object:
 def _lacks_capacity(case: Case, pod: Pod) -> object:
     is_refused = pod.reason == "Unschedulable" and _is_overdue(case, pod.created_s, _SCHEDULING_S)
     if pod.mounted and (is_refused or pod.reason.startswith("OutOf")):
-        return pod.said or True
+        return pod.detail or True
     return next((text for text in case.messages if "does not fit on its node" in text), "")
 
 
@@ -197,21 +212,23 @@ RULES: Final = (
         "down",
         "The sidecar has no token",
         "The webhook writes it when the claim is bound. See `kubectl -n {driver} logs -l app.kubernetes.io/component=webhook`.",
-        _says(r'secret "keelfs-token-\S+ not found'),
+        _message_matching(r'secret "keelfs-token-\S+ not found'),
     ),
     ProblemRule(
         "secret",
         "down",
         "The Secret is missing or wrong",
         "Create the Secret that the class or the PersistentVolume names, with `servers`, `ca.crt`, `tls.crt` and `tls.key`.",
-        _says(r"secrets? \S+ (not found|does not exist)|failed to find the secret|the Secret (is|lacks|has|cannot) "),
+        _message_matching(
+            r"secrets? \S+ (not found|does not exist)|failed to find the secret|the Secret (is|lacks|has|cannot) "
+        ),
     ),
     ProblemRule(
         "certificate",
         "down",
         "A certificate or token is not accepted",
         "Renew the Secret's certificate, and check that `ca.crt` is the cluster's CA. The clocks must agree.",
-        _says(
+        _message_matching(
             r"certificate (of \S+ )?(has expired|expired|was not)|client's certificate|check the credentials"
             r"|the token (expired|is not valid)"
         ),
@@ -222,35 +239,37 @@ RULES: Final = (
         "KeelFS refuses the grant",
         "Give the Secret's certificate a grant for the directory with `keelfs grant add`. Provisioning also needs `--quotas`, "
         "and snapshots need `--snapshots`.",
-        _says(r"has no grant|the grant of|has only the role|\B--quotas"),
+        _message_matching(r"has no grant|the grant of|has only the role|\B--quotas"),
     ),
     ProblemRule(
         "store",
         "down",
         "The mount cannot use the object store",
         "Check the store, and the bucket's keys in the Secret. Sidecars get no keys, so their volumes need presigned URLs.",
-        _says(r"object store"),
+        _message_matching(r"object store"),
     ),
     ProblemRule(
         "no-volume",
         "down",
         "The KeelFS volume or directory does not exist",
         "Create it, or correct `volume` and `path` in the StorageClass or the PersistentVolume.",
-        _says(r"no (such )?(volume|directory)|(volume|directory) \S+ does not exist|lists the volumes|create the directory on"),
+        _message_matching(
+            r"no (such )?(volume|directory)|(volume|directory) \S+ does not exist|lists the volumes|create the directory on"
+        ),
     ),
     ProblemRule(
         "servers",
         "down",
         "The metadata servers do not answer",
         "Check the Overview page, `servers` in the Secret, and the network policies.",
-        _says(r"no server answers|is the server running|(servers?|service) (at \S+ )?did not answer|no leader"),
+        _message_matching(r"no server answers|is the server running|(servers?|service) (at \S+ )?did not answer|no leader"),
     ),
     ProblemRule(
         "parameters",
         "down",
         "A setting of the StorageClass or the PersistentVolume is wrong",
         "You can edit `mountOptions`. For any other setting, create it again.",
-        _says(r"reference/kubernetes\.md|no mount option"),
+        _message_matching(r"reference/kubernetes\.md|no mount option"),
     ),
     ProblemRule(
         "no-memory",
@@ -271,14 +290,18 @@ RULES: Final = (
         "down",
         "The mount keeps failing",
         "Read its log with `kubectl -n {namespace} logs {name} --all-containers`.",
-        _of_pod(lambda _, pod: next((one.said or True for one in pod.containers if one.waiting == "CrashLoopBackOff"), "")),
+        _of_pod(
+            lambda _, pod: next(
+                (container.detail or True for container in pod.containers if container.waiting == "CrashLoopBackOff"), ""
+            )
+        ),
     ),
     ProblemRule(
         "user-namespace",
         "down",
         "The volume is not mounted for user namespaces",
         "Add `idmap` to the `mountOptions` of the PersistentVolume, and create its pods on {node} again.",
-        _of_pod(lambda case, pod: not pod.started and any(one.reason == "UserNamespaceUnsupported" for one in case.events)),
+        _of_pod(lambda case, pod: not pod.started and any(event.reason == "UserNamespaceUnsupported" for event in case.events)),
     ),
     ProblemRule(
         "not-mounted",
@@ -299,21 +322,21 @@ RULES: Final = (
         "warn",
         "The node evicted the mount pod",
         "Free memory or disk space on {node}. Raise `mountMemoryRequest`, or lower `cacheSize`.",
-        _of_pod(lambda _, pod: pod.mounted and pod.reason == "Evicted" and (pod.said or True)),
+        _of_pod(lambda _, pod: pod.mounted and pod.reason == "Evicted" and (pod.detail or True)),
     ),
     ProblemRule(
         "token",
         "warn",
         "The sidecar's token could not be renewed",
-        "Correct what the message names. The mount works until its token expires.",
+        "Fix the error in the message. The mount works until its token expires.",
         _event("TokenFailed"),
     ),
     ProblemRule(
         "taken",
         "warn",
         "Another pod uses the claim",
-        "Only one pod can use a ReadWriteOncePod claim. End the other pod, or use a ReadWriteMany claim.",
-        _of_pod(lambda _, pod: pod.reason == "Unschedulable" and "ReadWriteOncePod" in pod.said and pod.said),
+        "Only one pod can use a ReadWriteOncePod claim. Stop the other pod, or use a ReadWriteMany claim.",
+        _of_pod(lambda _, pod: pod.reason == "Unschedulable" and "ReadWriteOncePod" in pod.detail and pod.detail),
     ),
     ProblemRule(
         "recreated",
@@ -335,7 +358,7 @@ RULES: Final = (
         "The mount pod has failed",
         "Programs wait while the driver replaces it. If it happens again, follow the message.",
         _of_pod(
-            lambda case, pod: _event("MountRestarted")(case) or (pod.mounted and pod.phase == "Failed" and (pod.said or True))
+            lambda case, pod: _event("MountRestarted")(case) or (pod.mounted and pod.phase == "Failed" and (pod.detail or True))
         ),
     ),
     _UPGRADE,
@@ -389,7 +412,7 @@ RULES: Final = (
         "not-provisioned",
         "down",
         "The claim cannot be provisioned",
-        "Correct what the message names. The provisioner tries again by itself.",
+        "Fix the error in the message. The provisioner tries again by itself.",
         lambda case: case.is_unbound and next(iter(case.messages), ""),
     ),
     ProblemRule(
@@ -431,7 +454,7 @@ RULES: Final = (
         "not-expanded",
         "warn",
         "The claim cannot be expanded",
-        "It keeps its old size. Correct what the message names. The resizer tries again by itself.",
+        "It keeps its old size. Fix the error in the message. The resizer tries again by itself.",
         _of_claim(lambda case, claim: claim.is_resizing and _event("VolumeResizeFailed")(case)),
     ),
     ProblemRule(
@@ -447,7 +470,7 @@ RULES: Final = (
 def diagnose(case: Case) -> Diagnosis | None:
     """Apply the first rule that has evidence. A mount pod that has not taken over yet counts only as a pending upgrade."""
     for rule in RULES:
-        if found := rule.evidence(case):
-            evidence = found if isinstance(found, str) else ""
+        if match := rule.evidence(case):
+            evidence = match if isinstance(match, str) else ""
             return Diagnosis(_UPGRADE, evidence or rule.cause) if case.has_predecessor else Diagnosis(rule, evidence)
     return None

@@ -18,9 +18,9 @@ T = TypeVar("T")
 
 #: The tables of the page, and their titles.
 TABLES: Final = {"pods": "Pods", "claims": "Claims", "mounts": "Mount pods", "nodes": "Nodes", "events": "Events"}
-#: Problems of a pod's own that explain more than those of its claims and mount pods.
+#: Problems of a pod itself that take precedence over those of its claims and mount pods.
 _OWN_FIRST: Final = ("node-down", "pod-stuck")
-_RANKS: Final = {rule.key: (rule.level != "down", at) for at, rule in enumerate(RULES)}
+_RANKS: Final = {rule.key: (rule.level != "down", position) for position, rule in enumerate(RULES)}
 _NO_PROBLEM: Final = (True, len(RULES))
 
 
@@ -44,10 +44,10 @@ class Row(Generic[T]):
     node: str
     record: T
     problem: Diagnosis | None = None
-    source: Row[Any] | None = None  # of the problem, if that is another row
+    source: Row[Any] | None = None  # the row that causes the problem, if it is not this row
     claims: Sequence[Row[Claim]] = ()  # of a pod or a mount pod
     mounts: Sequence[Row[Pod]] = ()  # of a pod or a node
-    pods: int = 0  # that use the claim, the mount pod or the node
+    pods: int = 0  # the number of pods that use the claim, the mount pod or the node
     volume: PersistentVolume | None = None  # of a claim
     has_driver: bool = False  # of a node
 
@@ -57,19 +57,19 @@ class Row(Generic[T]):
 
     @property
     def label(self) -> str:
-        """What users call it. They know a mount pod by its claims."""
+        """The name shown to users. A mount pod is labeled by its claims."""
         if self.table != "mounts" or not self.claims:
             return f"{self.namespace}/{self.name}"
         more = f" and {len(self.claims) - 1} more" if len(self.claims) > 1 else ""
         return f"{self.claims[0].label}{more} on {self.node}"
 
     def mentions(self, text: str) -> bool:
-        names = (self.name, self.node, *(one.name for one in self.claims), *(one.name for one in self.mounts))
+        names = (self.name, self.node, *(row.name for row in self.claims), *(row.name for row in self.mounts))
         return any(text in name for name in names)
 
 
 def _places(volume: PersistentVolume) -> list[tuple[str, str]]:
-    """The directories whose limits apply to it: its own, and those above."""
+    """Return the (volume, path) of each directory whose limits apply to a PersistentVolume: its own and all ancestors."""
     if in_snapshot(volume.path):
         return []
     names = volume.path.split("/")
@@ -77,7 +77,7 @@ def _places(volume: PersistentVolume) -> list[tuple[str, str]]:
 
 
 class ProblemGroup(NamedTuple):
-    """All rows with one problem."""
+    """All rows with the same problem."""
 
     example: Row[Any]
     counts: Counter[str]  # by table
@@ -93,15 +93,18 @@ class ProblemGroup(NamedTuple):
 
 
 class Survey:
-    """The state of KeelFS in Kubernetes. `tables`: the rows of each, those with problems first. `driver`: the driver's
-    namespace; pods elsewhere only pretend to be mount pods."""
+    """The state of KeelFS in Kubernetes.
+
+    `tables` holds the rows of each table, those with problems first. `driver` is the driver's namespace. Pods in other
+    namespaces never count as mount pods, whatever their labels.
+    """
 
     def __init__(self, records: ClusterRecords, limits: Collection[Limit], driver: str, now_s: float) -> None:
         self.now_s: Final = now_s
-        self._nodes = {one.name: one for one in records.nodes}
+        self._nodes = {node.name: node for node in records.nodes}
         self._with_driver = set(records.with_driver)
         self._events: defaultdict[str, list[WarningEvent]] = defaultdict(list)
-        for event in sorted(records.events, key=lambda one: -one.last_s):
+        for event in sorted(records.events, key=lambda event: -event.last_s):
             self._events[event.about].append(event)
         self._shown_events: list[Row[WarningEvent]] = []
         applications = [pod for pod in records.pods if pod.mounted is None or pod.namespace != driver]
@@ -122,18 +125,18 @@ class Survey:
         self.mounts_by_name: Final = {row.name: row for row in mounts if row.claims}
 
     def findings(self, namespace: str) -> list[ProblemGroup]:
-        """The problems grouped by cause, the most serious first. `namespace`: "" for all."""
-        found: dict[tuple[bool, int], ProblemGroup] = {}
+        """Return the problems in a namespace ("" for all), grouped by cause, the most serious first."""
+        groups: dict[tuple[bool, int], ProblemGroup] = {}
         for table, rows in self.tables.items():
             for row in rows:
                 if row.problem is None:
                     break
                 if namespace in ("", row.namespace):
-                    found.setdefault(row.rank, ProblemGroup(row.source or row, Counter())).counts[table] += 1
-        return [found[rank] for rank in sorted(found)]
+                    groups.setdefault(row.rank, ProblemGroup(row.source or row, Counter())).counts[table] += 1
+        return [groups[rank] for rank in sorted(groups)]
 
     def select(self, table: str, namespace: str, text: str, problem: str) -> list[Row[Any]]:
-        """Filter a table's rows. `text`: a part of a name. `problem`: a rule's key. Empty filters match everything."""
+        """Filter a table's rows by namespace, by a substring of a name, and by a rule's key. Empty filters match everything."""
         rows = self.tables[table]
         if namespace:
             rows = [row for row in rows if row.namespace == namespace or table in ("mounts", "nodes")]
@@ -142,22 +145,25 @@ class Survey:
         return [row for row in rows if row.mentions(text)] if text else rows
 
     def _claims(self, records: ClusterRecords, pods: list[Pod], limits: Collection[Limit]) -> dict[tuple[str, str], Row[Claim]]:
-        """The claims of KeelFS, and pending ones without an existing class, which may be meant for it."""
-        volumes, classes = {one.name: one for one in records.volumes}, {one.name: one for one in records.classes}
+        """Return the rows of KeelFS claims, and of unbound claims whose class does not exist, which may be meant for KeelFS."""
+        volumes = {volume.name: volume for volume in records.volumes}
+        classes = {storage_class.name: storage_class for storage_class in records.classes}
         users = Counter((pod.namespace, name) for pod in pods if pod.phase != "Failed" for name in pod.claims)
-        own = {(one.volume, one.mark): one for one in limits if one.mark}
-        reached = {(one.volume, one.path): one for one in limits if one.is_reached}
+        limits_by_mark = {(limit.volume, limit.mark): limit for limit in limits if limit.mark}
+        reached = {(limit.volume, limit.path): limit for limit in limits if limit.is_reached}
         rows = {}
         for claim in records.claims:
-            key, volume, kind = (claim.namespace, claim.name), volumes.get(claim.volume), classes.get(claim.storage_class)
-            if volume or (claim.phase != "Bound" and (kind.is_ours if kind else claim.storage_class)):
-                own_limit = own.get((volume.volume, volume.mark)) if volume else None
+            key = claim.namespace, claim.name
+            volume = volumes.get(claim.volume)
+            storage_class = classes.get(claim.storage_class)
+            if volume or (claim.phase != "Bound" and (storage_class.is_ours if storage_class else claim.storage_class)):
+                own_limit = limits_by_mark.get((volume.volume, volume.mark)) if volume else None
                 outer_limit = next(filter(None, map(reached.get, _places(volume))), None) if volume and reached else None
                 case = Case(
                     self.now_s,
                     self._events_of(claim, ""),
                     claim=claim,
-                    storage_class=kind,
+                    storage_class=storage_class,
                     users=users[key],
                     own_limit=own_limit,
                     outer_limit=outer_limit,
@@ -165,15 +171,15 @@ class Survey:
                 rows[key] = Row("claims", *key, "", claim, diagnose(case), pods=users[key], volume=volume)
         return rows
 
-    def _case(self, pod: Pod, **more: Any) -> Case:
+    def _case(self, pod: Pod, **fields: Any) -> Case:
         events, node = self._events_of(pod, pod.node), self._nodes.get(pod.node)
-        return Case(self.now_s, events, pod, node, pod.node in self._with_driver, **more)
+        return Case(self.now_s, events, pod, node, pod.node in self._with_driver, **fields)
 
     def _mounts(self, pods: list[Pod], claims: Iterable[Row[Claim]]) -> list[Row[Pod]]:
         by_handle = {row.volume.handle: [row] for row in claims if row.volume}
         running: set[tuple[str, str]] = set()  # nodes and mounts
         rows = []
-        for pod in sorted(pods, key=lambda one: one.created_s):
+        for pod in sorted(pods, key=lambda pod: pod.created_s):
             assert pod.mounted is not None
             problem = diagnose(self._case(pod, has_predecessor=(pod.node, pod.mounted.mount) in running))
             rows.append(
@@ -192,24 +198,26 @@ class Survey:
                 by_handle[row.node, mounted.handle].append((mounted, row))
         served: defaultdict[str, dict[str, Row[Claim]]] = defaultdict(dict)  # by mount pod and handle
         for pod in pods:
-            if not (used := [claims[key] for name in pod.claims if (key := (pod.namespace, name)) in claims]):
+            if not (pod_claims := [claims[key] for name in pod.claims if (key := (pod.namespace, name)) in claims]):
                 continue
-            volumes = [(claim, claim.volume) for claim in used if claim.volume and not pod.has_sidecars]
+            volumes = [(claim, claim.volume) for claim in pod_claims if claim.volume and not pod.has_sidecars]
             serving = {}
             for claim, volume in volumes:
-                for mounted, one in (*by_handle.get((pod.node, volume.handle), ()), *by_handle.get((pod.node, ""), ())):
+                for mounted, mount_row in (*by_handle.get((pod.node, volume.handle), ()), *by_handle.get((pod.node, ""), ())):
                     if volume.is_served_by(mounted):
-                        serving[one.name], served[one.name][volume.handle] = one, claim
+                        serving[mount_row.name], served[mount_row.name][volume.handle] = mount_row, claim
             record = pod._replace(mounted=None, containers=()) if pod.mounted else pod
-            case = self._case(record, volumes=[one.name for _, one in volumes], mounts=[one.record for one in serving.values()])
-            row = Row("pods", pod.namespace, pod.name, pod.node, record, claims=used, mounts=list(serving.values()))
+            volume_names = [volume.name for _, volume in volumes]
+            mount_pods = [mount_row.record for mount_row in serving.values()]
+            case = self._case(record, volumes=volume_names, mounts=mount_pods)
+            row = Row("pods", pod.namespace, pod.name, pod.node, record, claims=pod_claims, mounts=list(serving.values()))
             if pod.phase != "Failed" or pod.deadline_s:  # otherwise it needs no storage any more
-                for one in row.mounts:
-                    one.pods += 1
+                for mount_row in row.mounts:
+                    mount_row.pods += 1
                 row.problem = diagnose(case)
                 if not (row.problem and row.problem.rule.key in _OWN_FIRST):
-                    related: list[Row[Any]] = [*row.mounts, *used, row]
-                    worst = min(related, key=lambda one: one.rank)
+                    related: list[Row[Any]] = [*row.mounts, *pod_claims, row]
+                    worst = min(related, key=lambda candidate: candidate.rank)
                     row.problem, row.source = worst.problem, None if worst is row else worst
             yield row
         for mount in mounts:
@@ -234,8 +242,10 @@ class Survey:
             for name, node in self._nodes.items()
         ]
 
-    def _events_of(self, about: Pod | Claim, node: str) -> Sequence[WarningEvent]:
-        events = self._events.get(about.uid, ())
-        own = [one for one in events if one.namespace == about.namespace]  # anyone can write events in their own namespace
-        self._shown_events += (Row("events", about.namespace, about.name, node, one) for one in own)
-        return own
+    def _events_of(self, subject: Pod | Claim, node: str) -> Sequence[WarningEvent]:
+        events = self._events.get(subject.uid, ())
+        genuine = [
+            event for event in events if event.namespace == subject.namespace
+        ]  # anyone can write events in their own namespace
+        self._shown_events += (Row("events", subject.namespace, subject.name, node, event) for event in genuine)
+        return genuine

@@ -1,7 +1,7 @@
 """The S3 gateway as an ASGI application: checks the signature, finds the handler, and sends its answer.
 
-A parameter or an x-amz- header that the gateway does not know gives NotImplemented. To ignore it would break a promise in
-silence, such as encryption or a retention period.
+An unknown parameter or x-amz- header fails with NotImplemented. Ignoring it could silently drop a guarantee, such as encryption
+or a retention period.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-#: By the method, what the path names, and the parameters that choose the operation. Metrics and the access log show the names.
+#: The handlers, by method, kind of resource, and the query parameters that select the operation. The handlers' names appear in
+#: the metrics and the access log.
 ROUTES: Final[dict[tuple[str, ...], Callable[[S3Call], Awaitable[Reply]]]] = {
     ("GET", "service"): bucket_calls.list_buckets,
     ("PUT", "bucket"): bucket_calls.create_bucket,
@@ -66,7 +67,7 @@ _PARAMETERS: Final = frozenset(
         *("X-Amz-SignedHeaders", "X-Amz-Signature", *(f"response-{name}" for name in STANDARD)),
     )
 )
-#: Without `x-amz-`; each with the values that are supported, or with none if all are.
+#: The supported headers without their prefix `x-amz-`, each with its allowed values. An empty tuple allows any value.
 _HEADERS: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys(("date", "content-sha256", "decoded-content-length", "trailer", "sdk-checksum-algorithm", "te"), ()),
     **dict.fromkeys(("user-agent", "api-version", "security-token", "request-payer", "expected-bucket-owner"), ()),
@@ -111,7 +112,8 @@ class S3Gateway:
         with contextlib.ExitStack() as stack:
             try:
                 reply = await self._handle(scope, receive, stack)
-                first = reply.body if reply.stream is None else await anext(reply.stream, b"")  # its error can still be told
+                # Read the first piece before the headers are sent, while a failure can still become an error response.
+                first = reply.body if reply.stream is None else await anext(reply.stream, b"")
             except (FsError, S3Error) as cause:
                 error = translated(cause)
                 notes.error = error.code

@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 _LINE_MAX: Final = 256
 _TRAILERS_MAX: Final = 8
-_IN_THREAD: Final = 128 << 10
+_THREAD_MIN_BYTES: Final = 128 << 10
 _SMALL_CHUNKS_MAX: Final = 1024
-_SMALL: Final = 1024
-_PIECE_PARTS_MAX: Final = 1024  # or a client that sends single bytes would fill the memory with objects
+_SMALL_CHUNK_BYTES: Final = 1024
+_PIECE_PARTS_MAX: Final = 1024  # otherwise a client that sends single bytes would fill the memory with objects
 _CHUNK: Final = re.compile(r"([0-9a-fA-F]{1,16})(?:;chunk-signature=([0-9a-f]{64}))?")
 #: x-amz-content-sha256 of aws-chunked bodies, and whether their chunks are signed.
 _CHUNKED: Final = {
@@ -72,37 +72,37 @@ class BodyDigests:
 
     def __init__(self, headers: Mapping[str, str], *, sha256: bool = False) -> None:
         names = [*headers, *(name.strip().lower() for name in headers.get("x-amz-trailer", "").split(","))]
-        wanted = {name for name in names if name.startswith(CHECKSUM) and name not in _NO_VALUES}
-        if unknown := wanted - _ALGORITHMS.keys():
+        requested = {name for name in names if name.startswith(CHECKSUM) and name not in _NO_VALUES}
+        if unknown := requested - _ALGORITHMS.keys():
             raise S3Error("NotImplemented", f"{min(unknown)} is not supported; use CRC32, CRC32C, CRC64NVME or SHA")
-        self._checksums = {name: _ALGORITHMS[name]() for name in wanted}
+        self._checksums = {name: _ALGORITHMS[name]() for name in requested}
         self.md5 = hashlib.md5(usedforsecurity=False)
         self.sha256 = hashlib.sha256() if sha256 else None
 
     async def add(self, data: Buffer) -> None:
-        if len(data) < _IN_THREAD:
+        if len(data) < _THREAD_MIN_BYTES:
             self._add(data)
         else:
             await asyncio.to_thread(self._add, data)
 
     def _add(self, data: Buffer) -> None:
-        for one in (self.md5, self.sha256, *self._checksums.values()):
-            if one is not None:
-                one.update(data)
+        for hasher in (self.md5, self.sha256, *self._checksums.values()):
+            if hasher is not None:
+                hasher.update(data)
 
     @property
     def checksums(self) -> dict[str, str]:
         """The checksums so far, as headers."""
-        return {name: base64.b64encode(one.digest()).decode() for name, one in self._checksums.items()}
+        return {name: base64.b64encode(hasher.digest()).decode() for name, hasher in self._checksums.items()}
 
-    def require(self, given: Mapping[str, str]) -> None:
+    def require(self, expected: Mapping[str, str]) -> None:
         for name, value in self.checksums.items():
-            if given.get(name) != value:
-                raise S3Error("BadDigest", f"the data does not have its {name}; send it again")
+            if expected.get(name) != value:
+                raise S3Error("BadDigest", f"the data does not match its {name}; send it again")
 
 
 class Body:
-    """A request's body. All methods raise S3Error, and FsError if the connection ends."""
+    """A request's body. All methods may raise S3Error, or FsError if the connection is lost."""
 
     def __init__(self, headers: Mapping[str, str], receive: Receive, payload: str, signer: SignatureChecker) -> None:
         self._headers, self._receive, self._payload, self._signer = headers, receive, payload, signer
@@ -116,34 +116,37 @@ class Body:
             self._headers if checksums else {}, sha256=self._payload != UNSIGNED and self._payload not in _CHUNKED
         )
 
-    async def whole(self, most: int, *, checksums: bool = True) -> bytes:
-        return b"".join([piece async for piece in self.pieces(self.digests(checksums=checksums), most)])
+    async def whole(self, max_bytes: int, *, checksums: bool = True) -> bytes:
+        return b"".join([piece async for piece in self.pieces(self.digests(checksums=checksums), max_bytes)])
 
-    async def pieces(self, digests: BodyDigests, most: int) -> AsyncIterator[bytes]:
-        """Yield a body of at most `most` bytes. They are verified only when the iteration has ended."""
+    async def pieces(self, digests: BodyDigests, max_bytes: int) -> AsyncIterator[bytes]:
+        """Yield a body of at most `max_bytes` in pieces. The data is verified only once the iteration is complete."""
         is_chunked = self._payload in _CHUNKED
         declared = self._headers.get("x-amz-decoded-content-length" if is_chunked else "content-length")
         length = None if declared is None else number(declared, "the length")
-        md5, count, given, parts = _content_md5(self._headers), 0, 0, list[bytes]()
-        too_large = S3Error("EntityTooLarge", f"the body of this request has at most {most} bytes")
-        if length is not None and length > most:
+        md5 = _content_md5(self._headers)
+        count = yielded = 0
+        parts: list[bytes] = []
+        too_large = S3Error("EntityTooLarge", f"the body of this request must not exceed {max_bytes} bytes")
+        if length is not None and length > max_bytes:
             raise too_large
         async for data in self._chunks() if is_chunked else self._plain():
             count += len(data)
-            if count > most:
+            if count > max_bytes:
                 raise too_large
             parts.append(data)
-            if count - given >= PIECE_BYTES or len(parts) >= _PIECE_PARTS_MAX:
-                full, parts, given = b"".join(parts), [], count  # from 1 MiB on, this releases the interpreter lock
-                await digests.add(full)
-                yield full
+            if count - yielded >= PIECE_BYTES or len(parts) >= _PIECE_PARTS_MAX:
+                piece = b"".join(parts)  # from 1 MiB on, this releases the interpreter lock
+                parts, yielded = [], count
+                await digests.add(piece)
+                yield piece
         await digests.add(last := b"".join(parts))
         if length not in (None, count):
             raise S3Error("IncompleteBody", f"the body has {count} bytes instead of {length}")
         if digests.sha256 is not None and digests.sha256.hexdigest() != self._payload:
-            raise S3Error("XAmzContentSHA256Mismatch", "the body does not have its x-amz-content-sha256")
+            raise S3Error("XAmzContentSHA256Mismatch", "the body does not match its x-amz-content-sha256")
         if md5 not in (None, digests.md5.digest()):
-            raise S3Error("BadDigest", "the body does not have its Content-MD5; send it again")
+            raise S3Error("BadDigest", "the body does not match its Content-MD5; send it again")
         digests.require({**self._trailers, **self._headers})
         yield last
 
@@ -157,17 +160,17 @@ class Body:
             yield await self._next()
 
     async def _chunks(self) -> AsyncIterator[bytes]:
-        is_signed, small = _CHUNKED[self._payload], 0
+        is_signed, small_chunks = _CHUNKED[self._payload], 0
         while True:
             head = _CHUNK.fullmatch(await self._line())
-            if head is None or small > _SMALL_CHUNKS_MAX:  # countless tiny chunks would keep the gateway busy
+            if head is None or small_chunks > _SMALL_CHUNKS_MAX:  # countless tiny chunks would keep the gateway busy
                 raise S3Error("IncompleteBody", "the aws-chunked encoding is broken")
-            size = left = int(head[1], 16)
-            small += size < _SMALL
+            size = remaining = int(head[1], 16)
+            small_chunks += size < _SMALL_CHUNK_BYTES
             sha256 = hashlib.sha256()
-            while left:
-                data = await self._take(left)
-                left -= len(data)
+            while remaining:
+                data = await self._take(remaining)
+                remaining -= len(data)
                 if is_signed:
                     sha256.update(data)
                 yield data
@@ -176,7 +179,7 @@ class Body:
             if not size:
                 break
             if await self._line():
-                raise S3Error("IncompleteBody", "a chunk is longer than it says")
+                raise S3Error("IncompleteBody", "a chunk is longer than its declared size")
         await self._read_trailers()
 
     async def _read_trailers(self) -> None:
@@ -184,7 +187,7 @@ class Body:
         while self._has_more and len(self._buffer) <= _TRAILERS_MAX * _LINE_MAX:
             self._buffer += await self._next()
         if len(self._buffer) > _TRAILERS_MAX * _LINE_MAX:
-            raise S3Error("IncompleteBody", "the body goes on after its last chunk")
+            raise S3Error("IncompleteBody", "the body continues after its last chunk")
         lines = (line.decode("latin-1").partition(":") for line in self._buffer.splitlines() if line)
         self._trailers = {name.lower(): value.strip() for name, _, value in lines}
         signature = self._trailers.pop("x-amz-trailer-signature", "")
@@ -197,16 +200,16 @@ class Body:
             raise S3Error("IncompleteBody", "the body ends before its last chunk")
         self._buffer += await self._next()
 
-    async def _take(self, most: int) -> bytes:
+    async def _take(self, max_bytes: int) -> bytes:
         if not self._buffer and self._has_more:
             data = await self._next()
-            if 0 < len(data) <= most:  # as within a large chunk; it needs no copy
+            if 0 < len(data) <= max_bytes:  # the usual case within a large chunk: avoid a copy
                 return data
             self._buffer += data
         while not self._buffer:
             await self._fill()
-        data = bytes(memoryview(self._buffer)[:most])
-        del self._buffer[:most]
+        data = bytes(memoryview(self._buffer)[:max_bytes])
+        del self._buffer[:max_bytes]
         return data
 
     async def _line(self) -> str:
@@ -218,7 +221,7 @@ class Body:
 
 
 def _content_md5(headers: Mapping[str, str]) -> bytes | None:
-    given = headers.get("content-md5")
-    if given is not None and not re.fullmatch(r"[A-Za-z0-9+/]{22}==", given):
+    header = headers.get("content-md5")
+    if header is not None and not re.fullmatch(r"[A-Za-z0-9+/]{22}==", header):
         raise S3Error("InvalidDigest", "Content-MD5 must be 16 bytes in base64")
-    return None if given is None else base64.b64decode(given)
+    return None if header is None else base64.b64decode(header)

@@ -1,9 +1,9 @@
 """Maps the keys of a bucket to the files of a directory.
 
 A key that ends with a slash is a directory. Such a key exists if it was put, or if the directory is empty. The gateway creates
-the directories that a key needs, and marks them. It removes a marked directory with its last key, and no other: programs on
-mounts rely on theirs. A directory with protection that a new one would lack always stays, because the next key would create
-it again.
+the directories that a key needs, and marks them. A marked directory is removed with its last key. Unmarked directories are
+kept, because programs on mounts rely on them. A directory with its own protection is always kept, because the next key would
+recreate it without that protection.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ _log = get_logger(__name__)
 
 
 def _mark(directory: Attr) -> bytes:
-    """The mark of a directory that goes with its last key. It names the owners, so a chown makes the directory stay."""
+    """Return the mark for a directory that is removed with its last key.
+
+    The mark contains the owner and the group, so a chown invalidates it and the directory is kept.
+    """
     return IMPLICIT + b" %d:%d" % (directory.fields.uid, directory.fields.gid)
 
 
@@ -49,15 +52,15 @@ class Bucket:
         return (*self.top, *key.removesuffix(b"/").split(b"/"))
 
     async def directory(self) -> Attr:
-        found = await self.tree.find(self.top)
-        if found is None or not is_directory(found):
+        attr = await self.tree.find(self.top)
+        if attr is None or not is_directory(attr):
             raise S3Error("NoSuchBucket", "the bucket does not exist")
-        return found
+        return attr
 
     async def find(self, key: bytes) -> Attr | None:
         """The file of a key, or the directory if it ends with a slash."""
-        found = await self.tree.find(self.names(key))
-        return found if found is not None and is_directory(found) == key.endswith(b"/") else None
+        attr = await self.tree.find(self.names(key))
+        return attr if attr is not None and is_directory(attr) == key.endswith(b"/") else None
 
     async def directory_record(self, directory: Attr, *, is_empty: bool) -> ObjectRecord | None:
         """The record of a directory; None unless it is a key."""
@@ -71,14 +74,14 @@ class Bucket:
             if old is None and "if-match" in headers:
                 raise S3Error("NoSuchKey", "the key does not exist")
             if not await record.may_write(self.tree, old, headers.get("if-match"), headers.get("if-none-match")):
-                raise S3Error("PreconditionFailed", "the object is not as If-Match or If-None-Match demands")
+                raise S3Error("PreconditionFailed", "the object does not satisfy If-Match or If-None-Match")
 
         return require
 
     # writing
 
     async def unnamed(self, key: bytes) -> GatewayFile:
-        """A new file for this key, in the nearest directory that exists."""
+        """Create an unnamed file for this key, in its nearest existing ancestor directory."""
         if key.endswith(b"/"):
             raise S3Error("InvalidArgument", "a key that ends with a slash is a directory, and can only be put without data")
         for _ in range(_ATTEMPTS):
@@ -86,17 +89,17 @@ class Bucket:
                 return await self.tree.unnamed(await self._parent(key, create=False))
         raise FsError(errno.EAGAIN, "others keep removing the directory")
 
-    async def publish(self, file: GatewayFile, key: bytes, made: ObjectRecord, condition: Condition) -> ObjectRecord:
-        """Give a complete file its record and its key. Returns the record that the object has."""
+    async def publish(self, file: GatewayFile, key: bytes, object_record: ObjectRecord, condition: Condition) -> ObjectRecord:
+        """Give a complete file its record and its key. Returns the record that is in effect."""
         await file.sync()
         if self.tree.may_change:
-            await self.tree.set_attribute(file.attr, ATTRIBUTE, made.encode(file.attr))
-        elif any(name.startswith(record.META) for name in made.headers):
+            await self.tree.set_attribute(file.attr, ATTRIBUTE, object_record.encode(file.attr))
+        elif any(name.startswith(record.META) for name in object_record.headers):
             raise S3Error("AccessDenied", "an append-only grant cannot store x-amz-meta- headers")
         else:
-            made = ObjectRecord(record.derived_etag(file.attr))
+            object_record = ObjectRecord(record.derived_etag(file.attr))
         await self._in_parent(key, lambda parent, name: self.tree.publish(file, parent, name, condition))
-        return made
+        return object_record
 
     async def put_directory(self, key: bytes, headers: dict[str, str], origin: Origin | None = None) -> None:
         async def put(parent: Attr, name: bytes) -> None:
@@ -112,7 +115,7 @@ class Bucket:
         await self._in_parent(key, put)
 
     async def _in_parent(self, key: bytes, change: Callable[[Attr, bytes], Awaitable[None]]) -> None:
-        """Make a change in a key's directory. Start again if deleting another key removes the directory meanwhile."""
+        """Make a change in a key's directory. Retry if deleting another key removes the directory meanwhile."""
         try:
             for _ in range(_ATTEMPTS):
                 with ignoring(*GONE):
@@ -139,27 +142,27 @@ class Bucket:
 
     async def _subdirectory(self, parent: Attr, name: bytes) -> tuple[Attr, bool]:
         """Find or create a subdirectory. Returns it, and whether it was created."""
-        found = await self.tree.child(parent, name)
-        if found is None:
+        attr = await self.tree.child(parent, name)
+        if attr is None:
             with ignoring(errno.EEXIST):
                 return await self.tree.make_directory(parent, name), True
-            found = await self.tree.child(parent, name)
-        if found is None or not is_directory(found):
+            attr = await self.tree.child(parent, name)
+        if attr is None or not is_directory(attr):
             raise FsError(errno.ENOTDIR, "the start of this key is the name of a file")
-        return found, False
+        return attr, False
 
     # deleting
 
     async def delete(self, key: bytes, condition: Condition) -> None:
         if not self.tree.may_change:
             raise S3Error("AccessDenied", "the grant does not allow deletes")
-        names, found = self.names(key), await self.find(key)
+        names, attr = self.names(key), await self.find(key)
         parent = await self.tree.find(names[:-1])
-        if found is None or parent is None:
+        if attr is None or parent is None:
             await condition(None)
-        elif is_directory(found):
+        elif is_directory(attr):
             with ignoring(*GONE):
-                await self._delete_directory(parent, found, names)
+                await self._delete_directory(parent, attr, names)
         else:
             with ignoring(errno.EISDIR):
                 await self.tree.remove(parent, names[-1], condition)
@@ -167,7 +170,7 @@ class Bucket:
 
     async def _delete_directory(self, parent: Attr, directory: Attr, names: Names) -> None:
         if losses := await self.tree.protector.deliberate_protection(parent, directory):
-            # No error, or programs that clear their output directory would fail.
+            # Do not raise an error, because programs that clear their output directory would fail.
             _log.warning("a directory stays, to keep its protection", path=b"/".join(names).decode(), has=names_of(losses))
             with ignoring(errno.EACCES, errno.EPERM):
                 await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT)

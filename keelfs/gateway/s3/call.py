@@ -29,7 +29,7 @@ class S3Call:
     bucket_name: bytes
     key: bytes
     now_s: float
-    monotonic_s: float  # for what expires
+    monotonic_s: float  # used for expiry
     stack: ExitStack  # closed when the answer has been sent
 
     async def bucket(self, name: bytes | None = None) -> Bucket:

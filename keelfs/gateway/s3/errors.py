@@ -1,4 +1,4 @@
-"""S3's errors, and which of them stands for an error of the file system."""
+"""S3's errors, and the mapping from file system errors to them."""
 
 from __future__ import annotations
 

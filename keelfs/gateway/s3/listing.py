@@ -1,4 +1,4 @@
-"""Lists keys in S3's order, which is by bytes. That is the order of a walk through directories in name order."""
+"""Lists keys in S3's bytewise order, by walking the directories in name order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keelfs.gateway.record import record_of
 from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.tree import GONE
 
-_END: Final = b"\xff"  # after every key: UTF-8 does not have this byte
+_END: Final = b"\xff"  # sorts after every key, because UTF-8 never uses this byte
 
 
 class ListedKey(NamedTuple):
@@ -30,18 +30,18 @@ class _Level(NamedTuple):
     directory: Attr
     base: bytes  # its key
     names: NameOrder
-    start: bytes  # the names before this one are done
+    start: bytes  # the walk resumes at this name
 
 
 @dataclass(slots=True)
 class KeyPage:
-    """One page. Give the question, and call `fill`."""
+    """One page of a listing. Construct it with the request's parameters, and then call `fill`."""
 
     bucket: Bucket
     prefix: bytes
     delimiter: bytes
-    last: bytes  # the page begins after this key or common prefix; afterwards, the next page does
-    most: int
+    last: bytes  # the page starts after this key or common prefix; `fill` advances it for the next page
+    max_keys: int
 
     objects: list[ListedKey] = field(default_factory=list)
     prefixes: list[bytes] = field(default_factory=list)
@@ -52,50 +52,54 @@ class KeyPage:
     async def fill(self) -> None:
         base = self.prefix[: self.prefix.rfind(b"/") + 1]
         start = await (self.bucket.find(base) if base else self.bucket.directory())
-        common = self._common(self.last)
+        common = self._common_prefix(self.last)
         self._after = self.last if common is None else common + _END
-        if start is not None and self.most:
+        if start is not None and self.max_keys:
             await self._walk(start, base)
         described = await asyncio.gather(*itertools.starmap(self._describe, self._files))
         self.objects = sorted([*self.objects, *filter(None, described)])
 
-    def _common(self, key: bytes) -> bytes | None:
-        at = key.find(self.delimiter, len(self.prefix)) if self.delimiter and key.startswith(self.prefix) else -1
-        return None if at < 0 else key[: at + len(self.delimiter)]
+    def _common_prefix(self, key: bytes) -> bytes | None:
+        index = key.find(self.delimiter, len(self.prefix)) if self.delimiter and key.startswith(self.prefix) else -1
+        return None if index < 0 else key[: index + len(self.delimiter)]
 
-    def _has_capacity(self, key: bytes) -> bool:
-        self.is_truncated = len(self.objects) + len(self.prefixes) + len(self._files) == self.most
+    def _reserve(self, key: bytes) -> bool:
+        """Advance the page to `key` and return True, or mark the page as truncated if it is full."""
+        self.is_truncated = len(self.objects) + len(self.prefixes) + len(self._files) == self.max_keys
         if not self.is_truncated:
             self.last = self._after = key
         return not self.is_truncated
 
     async def _walk(self, top: Attr, base: bytes) -> None:
-        """Fill the page from the tree, without recursion: a key can have more parts than Python has frames."""
+        """Fill the page from the tree, without recursion: a key can be deeper than Python's recursion limit."""
         levels = await self._enter(top, base)
         while levels and not self.is_truncated:
             directory, base, names, start = levels.pop()
             item = None
             with ignoring(*GONE):
-                item = await self.bucket.tree.first(directory, names, max(start, self._least(base)))
+                item = await self.bucket.tree.first(directory, names, max(start, self._lower_bound(base)))
             if item is not None and (key := base + place(item)).startswith(self.prefix):
                 levels.append(_Level(directory, base, names, place(item) + b"\0"))
-                if (below := await self._visit(directory, item, key)) is not None:
-                    levels += await self._enter(below, key)
+                if (subdirectory := await self._visit(directory, item, key)) is not None:
+                    levels += await self._enter(subdirectory, key)
 
     async def _enter(self, directory: Attr, base: bytes) -> list[_Level]:
-        """Begin a directory, and list it if it is a key. Returns its level; none if the directory is gone."""
+        """Start walking a directory, and add it to the page if it is itself a key.
+
+        Returns a list with its level, or an empty list if the directory has been removed.
+        """
         with ignoring(*GONE):
             names = await self.bucket.tree.names(directory)
             if base > self._after and base >= self.prefix:
                 is_empty = await self.bucket.tree.first(directory, names, b"") is None
-                own = await self.bucket.directory_record(directory, is_empty=is_empty)
-                if own is not None and self._has_capacity(base):
-                    self.objects.append(ListedKey(base, 0, directory.fields.mtime_s, own.etag))
+                directory_record = await self.bucket.directory_record(directory, is_empty=is_empty)
+                if directory_record is not None and self._reserve(base):
+                    self.objects.append(ListedKey(base, 0, directory.fields.mtime_s, directory_record.etag))
             return [_Level(directory, base, names, b"")]
         return []
 
-    def _least(self, base: bytes) -> bytes:
-        """The smallest name in this directory that can lead to a wanted key."""
+    def _lower_bound(self, base: bytes) -> bytes:
+        """Return the smallest name in the directory `base` that can contribute a key to the page."""
         bound = max(self._after, self.prefix)
         if not bound.startswith(base):
             return b"" if bound < base else _END
@@ -104,21 +108,21 @@ class KeyPage:
 
     async def _visit(self, directory: Attr, item: DirItem, key: bytes) -> Attr | None:
         """Add an entry to the page as a prefix or a file, or return the directory to enter."""
-        common = self._common(key)
+        common = self._common_prefix(key)
         if common is not None:
-            if common > self._after and self._has_capacity(common):
+            if common > self._after and self._reserve(common):
                 self.prefixes.append(common)
                 self._after = common + _END
         elif key.endswith(b"/"):
-            below = await self.bucket.tree.listed(directory, item)
-            if below is not None and is_directory(below):
-                return below
-        elif key > self._after and self._has_capacity(key):
+            subdirectory = await self.bucket.tree.listed(directory, item)
+            if subdirectory is not None and is_directory(subdirectory):
+                return subdirectory
+        elif key > self._after and self._reserve(key):
             self._files.append((directory, item, key))
         return None
 
     async def _describe(self, directory: Attr, item: DirItem, key: bytes) -> ListedKey | None:
-        found = await self.bucket.tree.listed(directory, item)
-        if found is None or is_directory(found):
+        attr = await self.bucket.tree.listed(directory, item)
+        if attr is None or is_directory(attr):
             return None
-        return ListedKey(key, found.fields.size, found.fields.mtime_s, (await record_of(self.bucket.tree, found)).etag)
+        return ListedKey(key, attr.fields.size, attr.fields.mtime_s, (await record_of(self.bucket.tree, attr)).etag)

@@ -14,10 +14,10 @@ from keelfs.base.errors import ignoring
 from keelfs.gateway.record import CHECKSUM, ObjectRecord, parts_of, record_of
 from keelfs.gateway.s3.body import BodyDigests
 from keelfs.gateway.s3.bucket import Bucket
-from keelfs.gateway.s3.bucket_calls import PAGE_MAX, shown
+from keelfs.gateway.s3.bucket_calls import PAGE_MAX, display_key
 from keelfs.gateway.s3.call import S3Call
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, kept_headers, part_number_of, receive_into
+from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, part_number_of, receive_into, stored_headers
 from keelfs.gateway.s3.request import Reply, document, elements, nested, number, parsed, timestamp
 from keelfs.gateway.s3.uploads import MultipartUpload, UploadPart
 from keelfs.gateway.tree import GONE, GatewayFile
@@ -32,8 +32,8 @@ def _upload(call: S3Call) -> MultipartUpload:
 
 async def create_upload(call: S3Call) -> Reply:
     bucket = await call.bucket()
-    (await bucket.unnamed(call.key)).close()  # a bad key or a missing right fails now
-    upload = call.uploads.begin(call.bucket_name, call.key, kept_headers(call), call.now_s, call.monotonic_s)
+    (await bucket.unnamed(call.key)).close()  # fail early on a bad key or a missing permission
+    upload = call.uploads.begin(call.bucket_name, call.key, stored_headers(call), call.now_s, call.monotonic_s)
     return document("InitiateMultipartUploadResult", [elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id)])
 
 
@@ -44,7 +44,7 @@ async def upload_part(call: S3Call) -> Reply:
         file = stack.enter_context(await bucket.unnamed(call.key))
         etag, checksums = (await _copy_into(call, file), {}) if is_copy else await receive_into(call, file)
         await file.sync()
-        async with upload.turn:
+        async with upload.lock:
             call.uploads.add(_upload(call), part_number, UploadPart(file, etag, checksums))
         stack.pop_all()
     if is_copy:
@@ -53,42 +53,46 @@ async def upload_part(call: S3Call) -> Reply:
 
 
 async def _copy_into(call: S3Call, file: GatewayFile) -> str:
-    """Append the source's range to a file, and return an ETag. That is no MD5, as the bytes are shared without a read."""
-    found, source, origin = await copy_source(call)
+    """Append the source's range to a file, and return an ETag.
+
+    The ETag is not an MD5, because the blocks are shared without being read.
+    """
+    source_record, source, origin = await copy_source(call)
     file.origins.append(origin)
     start, stop = 0, 0 if source is None else source.size
-    if (asked := call.request.headers.get("x-amz-copy-source-range")) is not None:
-        part = _RANGE.fullmatch(asked)
-        if part is None or int(part[1]) > int(part[2]):
+    if (range_header := call.request.headers.get("x-amz-copy-source-range")) is not None:
+        match = _RANGE.fullmatch(range_header)
+        if match is None or int(match[1]) > int(match[2]):
             raise S3Error("InvalidArgument", "x-amz-copy-source-range must be bytes=FIRST-LAST")
-        if int(part[2]) >= stop:
+        if int(match[2]) >= stop:
             raise S3Error("InvalidRange", f"the source has {stop} bytes")
-        start, stop = int(part[1]), int(part[2]) + 1
+        start, stop = int(match[1]), int(match[2]) + 1
     if source is not None:
         await file.append_from(source, start, stop)
-    return hashlib.sha256(f"{found.etag} {start} {stop}".encode()).hexdigest()[:32]
+    return hashlib.sha256(f"{source_record.etag} {start} {stop}".encode()).hexdigest()[:32]
 
 
 async def complete_upload(call: S3Call) -> Reply:
     bucket = await call.bucket()
-    listed = parsed(await call.body.whole(XML_MAX, checksums=False)).findall("{*}Part")
+    part_elements = parsed(await call.body.whole(XML_MAX, checksums=False)).findall("{*}Part")
     try:
-        async with _upload(call).turn:
-            made = await _complete(call, bucket, _upload(call), listed)
+        async with _upload(call).lock:
+            object_record = await _complete(call, bucket, _upload(call), part_elements)
     except S3Error as error:
-        found = await bucket.find(call.key) if error.code == "NoSuchUpload" else None
-        made = ObjectRecord("") if found is None else await record_of(call.tree, found)
-        if not made.upload or made.upload != call.request.query["uploadId"]:  # else the client repeats its request
+        attr = await bucket.find(call.key) if error.code == "NoSuchUpload" else None
+        object_record = ObjectRecord("") if attr is None else await record_of(call.tree, attr)
+        # A match means a retry of a completed request.
+        if not object_record.upload or object_record.upload != call.request.query["uploadId"]:
             raise
-    result = elements(Location=quote(call.request.path), Bucket=call.bucket_name, Key=call.key, ETag=f'"{made.etag}"')
+    result = elements(Location=quote(call.request.path), Bucket=call.bucket_name, Key=call.key, ETag=f'"{object_record.etag}"')
     return document("CompleteMultipartUploadResult", [result])
 
 
-async def _complete(call: S3Call, bucket: Bucket, upload: MultipartUpload, listed: list[Element]) -> ObjectRecord:
-    parts, asked = _chosen(upload, listed), call.request.headers
+async def _complete(call: S3Call, bucket: Bucket, upload: MultipartUpload, part_elements: list[Element]) -> ObjectRecord:
+    parts, request_headers = _select_parts(upload, part_elements), call.request.headers
     md5 = hashlib.md5(b"".join(bytes.fromhex(part.etag) for part in parts), usedforsecurity=False)
     size = sum(part.file.size for part in parts)
-    if asked.get("x-amz-mp-object-size", str(size)) != str(size):
+    if request_headers.get("x-amz-mp-object-size", str(size)) != str(size):
         raise S3Error("InvalidRequest", f"the parts have {size} bytes, which differs from x-amz-mp-object-size")
     with await bucket.unnamed(call.key) as file:
         with ignoring(*GONE):
@@ -96,25 +100,26 @@ async def _complete(call: S3Call, bucket: Bucket, upload: MultipartUpload, liste
                 await file.append_from(part.file, 0, part.file.size)
                 file.origins += part.file.origins
             await file.sync()
-            headers, sizes = upload.headers | await _checksums(call, file), parts_of(part.file.size for part in parts)
-            made = ObjectRecord(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, sizes)
-            made = await bucket.publish(file, call.key, made, bucket.condition(asked))
+            headers = upload.headers | await _checksums(call, file)
+            sizes = parts_of(part.file.size for part in parts)
+            object_record = ObjectRecord(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, sizes)
+            object_record = await bucket.publish(file, call.key, object_record, bucket.condition(request_headers))
             call.uploads.end(upload)
-            return made
+            return object_record
         call.uploads.end(upload)
         raise S3Error("NoSuchUpload", "the parts were lost when the gateway's session ended; upload again")
 
 
-def _chosen(upload: MultipartUpload, listed: list[Element]) -> list[UploadPart]:
-    numbers = [number(one.findtext("{*}PartNumber", "").strip(), "PartNumber") for one in listed]
+def _select_parts(upload: MultipartUpload, part_elements: list[Element]) -> list[UploadPart]:
+    numbers = [number(element.findtext("{*}PartNumber", "").strip(), "PartNumber") for element in part_elements]
     if not numbers:
         raise S3Error("MalformedXML", "the request names no part")
     if any(before >= after for before, after in pairwise(numbers)):
         raise S3Error("InvalidPartOrder", "the parts must be in ascending order")
     parts = []
-    for part_number, one in zip(numbers, listed, strict=True):
+    for part_number, element in zip(numbers, part_elements, strict=True):
         part = upload.parts.get(part_number)
-        if part is None or part.etag != one.findtext("{*}ETag", "").strip().strip('"'):
+        if part is None or part.etag != element.findtext("{*}ETag", "").strip().strip('"'):
             raise S3Error("InvalidPart", f"part {part_number} was not uploaded with this ETag")
         parts.append(part)
     if any(part.file.size < PART_MIN for part in parts[:-1]):
@@ -123,21 +128,23 @@ def _chosen(upload: MultipartUpload, listed: list[Element]) -> list[UploadPart]:
 
 
 async def _checksums(call: S3Call, file: GatewayFile) -> dict[str, str]:
-    """Verify and return the checksums that the client gives for the whole object, which is read for that."""
-    asked = call.request.headers_with_checksums
-    digests = BodyDigests(asked)
+    """Verify and return the client's checksums of the whole object. If there are any, this reads the object."""
+    request_headers = call.request.headers_with_checksums
+    digests = BodyDigests(request_headers)
     if digests.checksums:
-        if asked.get(f"{CHECKSUM}type") == "COMPOSITE" or any("-" in asked.get(name, "") for name in digests.checksums):
+        if request_headers.get(f"{CHECKSUM}type") == "COMPOSITE" or any(
+            "-" in request_headers.get(name, "") for name in digests.checksums
+        ):
             raise S3Error("NotImplemented", "a checksum of the parts' checksums is not supported; each part was verified")
         async for piece in file.pieces(0, file.size):
             await digests.add(piece)
-        digests.require(asked)
+        digests.require(request_headers)
     return digests.checksums
 
 
 async def abort_upload(call: S3Call) -> Reply:
     await call.bucket()
-    async with _upload(call).turn:
+    async with _upload(call).lock:
         call.uploads.end(_upload(call))
     return Reply(204)
 
@@ -145,14 +152,18 @@ async def abort_upload(call: S3Call) -> Reply:
 async def list_parts(call: S3Call) -> Reply:
     await call.bucket()
     upload, request = _upload(call), call.request
-    after, most = request.number("part-number-marker", 0), min(request.number("max-parts", PAGE_MAX), PAGE_MAX)
-    numbers = sorted(one for one in upload.parts if one > after)
+    after, max_parts = request.number("part-number-marker", 0), min(request.number("max-parts", PAGE_MAX), PAGE_MAX)
+    numbers = sorted(part_number for part_number in upload.parts if part_number > after)
     inner = [
-        elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id, StorageClass="STANDARD", MaxParts=most),
-        elements(PartNumberMarker=after, NextPartNumberMarker=max(numbers[:most], default=0), IsTruncated=len(numbers) > most),
+        elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id, StorageClass="STANDARD", MaxParts=max_parts),
+        elements(
+            PartNumberMarker=after,
+            NextPartNumberMarker=max(numbers[:max_parts], default=0),
+            IsTruncated=len(numbers) > max_parts,
+        ),
         call.owner("Initiator") + call.owner(),
     ]
-    for part_number in numbers[:most]:
+    for part_number in numbers[:max_parts]:
         file, etag, checksums = upload.parts[part_number]
         sums = elements(**{f"Checksum{name.removeprefix(CHECKSUM).upper()}": value for name, value in checksums.items()})
         time = timestamp(file.attr.fields.mtime_s)
@@ -165,20 +176,33 @@ async def list_parts(call: S3Call) -> Reply:
 async def list_uploads(call: S3Call) -> Reply:
     """List the uploads. One page holds all uploads of an access key, unless the client asks for fewer."""
     await call.bucket()
-    query, most = call.request.query, min(call.request.number("max-uploads", PAGE_MAX), PAGE_MAX)
+    query, max_uploads = call.request.query, min(call.request.number("max-uploads", PAGE_MAX), PAGE_MAX)
     if query.get("delimiter"):
         raise S3Error("NotImplemented", "uploads cannot be listed with a delimiter")
-    prefix, after = (
-        query.get("prefix", "").encode(),
-        (query.get("key-marker", "").encode(), query.get("upload-id-marker") or "~"),
-    )
-    found = [
-        one for one in call.uploads.of_bucket(call.bucket_name) if one.key.startswith(prefix) and (one.key, one.id) > after
+    prefix = query.get("prefix", "").encode()
+    after = query.get("key-marker", "").encode(), query.get("upload-id-marker") or "~"
+    uploads = [
+        upload
+        for upload in call.uploads.of_bucket(call.bucket_name)
+        if upload.key.startswith(prefix) and (upload.key, upload.id) > after
     ]
-    inner = [elements(Bucket=call.bucket_name, Prefix=shown(call, prefix), MaxUploads=most, IsTruncated=0 < most < len(found))]
-    if 0 < most < len(found):
-        inner.append(elements(NextKeyMarker=shown(call, found[most - 1].key), NextUploadIdMarker=found[most - 1].id))
-    for one in found[:most]:
-        fields = elements(Key=shown(call, one.key), UploadId=one.id, StorageClass="STANDARD", Initiated=timestamp(one.begun_s))
+    inner = [
+        elements(
+            Bucket=call.bucket_name,
+            Prefix=display_key(call, prefix),
+            MaxUploads=max_uploads,
+            IsTruncated=0 < max_uploads < len(uploads),
+        )
+    ]
+    if 0 < max_uploads < len(uploads):
+        inner.append(
+            elements(
+                NextKeyMarker=display_key(call, uploads[max_uploads - 1].key), NextUploadIdMarker=uploads[max_uploads - 1].id
+            )
+        )
+    for upload in uploads[:max_uploads]:
+        fields = elements(
+            Key=display_key(call, upload.key), UploadId=upload.id, StorageClass="STANDARD", Initiated=timestamp(upload.begun_s)
+        )
         inner.append(nested("Upload", fields, call.owner("Initiator"), call.owner()))
     return document("ListMultipartUploadsResult", [*inner, elements(EncodingType="url" if "encoding-type" in query else None)])

@@ -46,18 +46,22 @@ async def _object(call: S3Call, bucket: Bucket, key: bytes, *, opened: bool) -> 
     if file is not None:
         call.stack.enter_context(file)
         return file.attr, await record_of(call.tree, file.attr), file
-    found = await bucket.find(key)
-    if found is not None and key.endswith(b"/"):
-        own = await bucket.directory_record(found, is_empty=await call.tree.is_empty(found))
-        if own is not None:
-            return found, own, None
-    elif found is not None and not opened:
-        return found, await record_of(call.tree, found), None
+    attr = await bucket.find(key)
+    if attr is not None and key.endswith(b"/"):
+        directory_record = await bucket.directory_record(attr, is_empty=await call.tree.is_empty(attr))
+        if directory_record is not None:
+            return attr, directory_record, None
+    elif attr is not None and not opened:
+        return attr, await record_of(call.tree, attr), None
     raise S3Error("NoSuchKey", "the key does not exist")
 
 
 def _is_modified(headers: Mapping[str, str], prefix: str, attr: Attr, etag: str) -> bool:
-    """Whether If-None-Match and If-Modified-Since hold. Raises S3Error unless If-Match and If-Unmodified-Since do."""
+    """Evaluate a request's conditional headers, whose names start with `prefix`.
+
+    Returns whether If-None-Match, or else If-Modified-Since, holds. Raises S3Error if If-Match, or else If-Unmodified-Since,
+    fails.
+    """
 
     def is_newer(name: str, default: bool) -> bool:
         date = parsedate(headers.get(prefix + name))
@@ -66,38 +70,38 @@ def _is_modified(headers: Mapping[str, str], prefix: str, attr: Attr, etag: str)
     match, none_match = (headers.get(prefix + name) for name in _CONDITIONS)
     try:
         if is_newer("if-unmodified-since", False) if match is None else not matches(match, etag):
-            raise S3Error("PreconditionFailed", "the object is not as the request's conditions demand")
+            raise S3Error("PreconditionFailed", "the object does not satisfy the request's conditions")
         return is_newer("if-modified-since", True) if none_match is None else not matches(none_match, etag)
     except (ValueError, OverflowError) as error:
         raise S3Error("InvalidArgument", "a condition has an impossible date") from error
 
 
 def _range(header: str, size: int) -> tuple[int, int] | None:
-    """Start and stop. None: the whole object, as S3 answers to a header that it cannot use."""
-    found = _RANGE.fullmatch(header)
-    if found is None or not (found[1] or found[2]) or (found[1] and found[2] and int(found[1]) > int(found[2])):
+    """Parse a Range header into (start, stop). Returns None for a malformed header, for which S3 sends the whole object."""
+    match = _RANGE.fullmatch(header)
+    if match is None or not (match[1] or match[2]) or (match[1] and match[2] and int(match[1]) > int(match[2])):
         return None
-    start = int(found[1]) if found[1] else max(0, size - int(found[2]))
+    start = int(match[1]) if match[1] else max(0, size - int(match[2]))
     if start >= size:
         raise S3Error("InvalidRange", f"the object has {size} bytes")
-    return start, min(size, int(found[2]) + 1) if found[1] and found[2] else size
+    return start, min(size, int(match[2]) + 1) if match[1] and match[2] else size
 
 
 def part_number_of(call: S3Call) -> int:
     number = call.request.number("partNumber", 0)
     if not 0 < number <= PARTS_MAX:
-        raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PARTS_MAX}")
+        raise S3Error("InvalidArgument", f"partNumber must be from 1 to {PARTS_MAX}")
     return number
 
 
 def _part(parts: Parts, number: int) -> tuple[int, int]:
-    """Start and stop. The parts of a complete object count from 1, whatever numbers they had in its upload."""
-    start = passed = 0
+    """Return the (start, stop) offsets of a part. Parts are numbered from 1, whatever their numbers were in the upload."""
+    start = parts_before = 0
     for size, count in parts:
-        if number <= passed + count:
-            return start + (number - passed - 1) * size, start + (number - passed) * size
-        start, passed = start + count * size, passed + count
-    raise S3Error("InvalidPartNumber", f"the last part of the object has the number {passed}")
+        if number <= parts_before + count:
+            return start + (number - parts_before - 1) * size, start + (number - parts_before) * size
+        start, parts_before = start + count * size, parts_before + count
+    raise S3Error("InvalidPartNumber", f"the last part of the object has the number {parts_before}")
 
 
 async def head_object(call: S3Call) -> Reply:
@@ -105,25 +109,29 @@ async def head_object(call: S3Call) -> Reply:
 
 
 async def get_object(call: S3Call) -> Reply:
-    asked, number = call.request.headers, part_number_of(call) if "partNumber" in call.request.query else 0
-    if number and "range" in asked:
+    request_headers = call.request.headers
+    number = part_number_of(call) if "partNumber" in call.request.query else 0
+    if number and "range" in request_headers:
         raise S3Error("InvalidRequest", "give either a Range or a partNumber")
-    attr, found, file = await _object(call, await call.bucket(), call.key, opened=call.request.method == "GET")
+    attr, object_record, file = await _object(call, await call.bucket(), call.key, opened=call.request.method == "GET")
     size = 0 if call.key.endswith(b"/") else attr.fields.size
-    headers = {"etag": f'"{found.etag}"', "last-modified": formatdate(clamped(attr.fields.mtime_s), usegmt=True)}
-    if not _is_modified(asked, "", attr, found.etag):
+    headers = {"etag": f'"{object_record.etag}"', "last-modified": formatdate(clamped(attr.fields.mtime_s), usegmt=True)}
+    if not _is_modified(request_headers, "", attr, object_record.etag):
         return Reply(304, headers)
-    is_same = asked.get("if-range", headers["etag"]) in headers.values()  # If-Range names the ETag or the date
-    part = _range(asked.get("range", ""), size) if is_same else None
+    is_same = request_headers.get("if-range", headers["etag"]) in headers.values()  # If-Range names the ETag or the date
+    part = _range(request_headers.get("range", ""), size) if is_same else None
     if number:
-        part = _part(found.parts or ((size, 1),), number)
-        if found.parts:
-            headers["x-amz-mp-parts-count"] = str(sum(count for _, count in found.parts))
+        part = _part(object_record.parts or ((size, 1),), number)
+        if object_record.parts:
+            headers["x-amz-mp-parts-count"] = str(sum(count for _, count in object_record.parts))
     start, stop = part or (0, size)
-    with_checksum = (part is None or (number and stop - start == size)) and f"{CHECKSUM}mode" in asked
-    kind, packing = mimetypes.guess_type("/" + call.key.decode())
-    headers |= {"accept-ranges": "bytes", "content-type": kind if kind and not packing else "application/octet-stream"}
-    headers |= {name: value for name, value in found.headers.items() if with_checksum or not name.startswith(CHECKSUM)}
+    with_checksum = (part is None or (number and stop - start == size)) and f"{CHECKSUM}mode" in request_headers
+    content_type, encoding = mimetypes.guess_type("/" + call.key.decode())
+    headers |= {
+        "accept-ranges": "bytes",
+        "content-type": content_type if content_type and not encoding else "application/octet-stream",
+    }
+    headers |= {name: value for name, value in object_record.headers.items() if with_checksum or not name.startswith(CHECKSUM)}
     for name in STANDARD:
         if f"response-{name}" in call.request.query:
             headers[name] = _header_value(call.request.query[f"response-{name}"])
@@ -149,18 +157,20 @@ async def get_tagging(call: S3Call) -> Reply:
 # writing
 
 
-def kept_headers(call: S3Call) -> dict[str, str]:
+def stored_headers(call: S3Call) -> dict[str, str]:
     """The headers that are stored with an object. A presigned URL may have its metadata in the query."""
     query = {name.lower(): _header_value(value) for name, value in call.request.query.items() if name.lower().startswith(META)}
-    kept = query | {name: value for name, value in call.request.headers.items() if name in STANDARD or name.startswith(META)}
-    encodings = [one for one in kept.pop("content-encoding", "").split(",") if one.strip() not in ("", "aws-chunked")]
+    headers = query | {name: value for name, value in call.request.headers.items() if name in STANDARD or name.startswith(META)}
+    encodings = [
+        encoding for encoding in headers.pop("content-encoding", "").split(",") if encoding.strip() not in ("", "aws-chunked")
+    ]
     if encodings:
-        kept["content-encoding"] = ",".join(encodings).strip()
-    if not all(map(is_value, kept.values())):
+        headers["content-encoding"] = ",".join(encodings).strip()
+    if not all(map(is_value, headers.values())):
         raise S3Error("InvalidArgument", "a header cannot have control characters")
-    if sum(len(name) + len(value) for name, value in kept.items()) > METADATA_MAX:
+    if sum(len(name) + len(value) for name, value in headers.items()) > METADATA_MAX:
         raise S3Error("MetadataTooLarge", f"the headers of an object have at most {METADATA_MAX} bytes")
-    return kept
+    return headers
 
 
 async def receive_into(call: S3Call, file: GatewayFile) -> tuple[str, dict[str, str]]:
@@ -175,23 +185,28 @@ async def receive_into(call: S3Call, file: GatewayFile) -> tuple[str, dict[str, 
 
 def _refuse_conditions(headers: Mapping[str, str], key: bytes) -> None:
     if key.endswith(b"/") and any(name in headers for name in _CONDITIONS):
-        raise S3Error("NotImplemented", "a key that ends with a slash is a directory, and cannot be changed on a condition")
+        raise S3Error("NotImplemented", "a key that ends with a slash is a directory, and cannot be changed conditionally")
 
 
 async def put_object(call: S3Call) -> Reply:
-    bucket, asked = await call.bucket(), call.request.headers
-    _refuse_conditions(asked, call.key)
-    if _SOURCE in asked:
+    bucket, request_headers = await call.bucket(), call.request.headers
+    _refuse_conditions(request_headers, call.key)
+    if _SOURCE in request_headers:
         return await _copy_object(call, bucket)
-    headers = kept_headers(call)
-    if call.key.endswith(b"/") and asked.get("x-amz-decoded-content-length", asked.get("content-length", "0")) == "0":
+    headers = stored_headers(call)
+    if (
+        call.key.endswith(b"/")
+        and request_headers.get("x-amz-decoded-content-length", request_headers.get("content-length", "0")) == "0"
+    ):
         await call.body.whole(0)
         await bucket.put_directory(call.key, headers)
         return Reply(headers={"etag": f'"{EMPTY_ETAG}"'})
     with await bucket.unnamed(call.key) as file:
         etag, checksums = await receive_into(call, file)
-        made = await bucket.publish(file, call.key, ObjectRecord(etag, headers | checksums), bucket.condition(asked))
-    return Reply(headers={"etag": f'"{made.etag}"', **checksums})
+        object_record = await bucket.publish(
+            file, call.key, ObjectRecord(etag, headers | checksums), bucket.condition(request_headers)
+        )
+    return Reply(headers={"etag": f'"{object_record.etag}"', **checksums})
 
 
 def _source_of(call: S3Call) -> tuple[bytes, bytes]:
@@ -203,31 +218,33 @@ def _source_of(call: S3Call) -> tuple[bytes, bytes]:
 
 async def copy_source(call: S3Call) -> tuple[ObjectRecord, GatewayFile | None, Origin]:
     name, key = _source_of(call)
-    attr, found, file = await _object(call, bucket := await call.bucket(name), key, opened=True)
-    if not _is_modified(call.request.headers, f"{_SOURCE}-", attr, found.etag):
-        raise S3Error("PreconditionFailed", "the source is not as the request's conditions demand")
+    attr, source_record, file = await _object(call, bucket := await call.bucket(name), key, opened=True)
+    if not _is_modified(call.request.headers, f"{_SOURCE}-", attr, source_record.etag):
+        raise S3Error("PreconditionFailed", "the source does not satisfy the request's conditions")
     origin = await call.tree.origin(bucket.names(key), attr, (await call.bucket()).names(call.key))
     is_directory_copy = file is None and call.key.endswith(b"/")
-    return found, file, origin if is_directory_copy else origin._replace(inherits=True)  # as in S3, ACLs are not copied
+    return source_record, file, origin if is_directory_copy else origin._replace(inherits=True)  # as in S3, ACLs are not copied
 
 
 async def _copy_object(call: S3Call, bucket: Bucket) -> Reply:
     """Copy an object. The copy shares the source's blocks."""
-    made, source, origin = await copy_source(call)
+    object_record, source, origin = await copy_source(call)
     if call.request.headers.get("x-amz-metadata-directive") == "REPLACE":
-        checksums = {name: value for name, value in made.headers.items() if name.startswith(CHECKSUM)}
-        made = replace(made, headers=kept_headers(call) | checksums)
+        checksums = {name: value for name, value in object_record.headers.items() if name.startswith(CHECKSUM)}
+        object_record = replace(object_record, headers=stored_headers(call) | checksums)
     elif _source_of(call) == (call.bucket_name, call.key):
         raise S3Error("InvalidRequest", "a copy of an object to itself must replace its metadata")
     if call.key.endswith(b"/") and (source is None or not source.size):
-        await bucket.put_directory(call.key, made.headers, origin)
+        await bucket.put_directory(call.key, object_record.headers, origin)
     else:
         with await bucket.unnamed(call.key) as file:
             if source is not None:
                 file.origins.append(origin)
                 await file.append_from(source, 0, source.size)
-            made = await bucket.publish(file, call.key, replace(made, upload=""), bucket.condition(call.request.headers))
-    return document("CopyObjectResult", [elements(LastModified=timestamp(call.now_s), ETag=f'"{made.etag}"')])
+            object_record = await bucket.publish(
+                file, call.key, replace(object_record, upload=""), bucket.condition(call.request.headers)
+            )
+    return document("CopyObjectResult", [elements(LastModified=timestamp(call.now_s), ETag=f'"{object_record.etag}"')])
 
 
 # deleting
@@ -242,31 +259,31 @@ async def delete_object(call: S3Call) -> Reply:
 
 async def delete_objects(call: S3Call) -> Reply:
     bucket = await call.bucket()
-    asked = parsed(await call.body.whole(XML_MAX))
-    objects = asked.findall("{*}Object")
+    root = parsed(await call.body.whole(XML_MAX))
+    objects = root.findall("{*}Object")
     if not 0 < len(objects) <= DELETES_MAX:
         raise S3Error("MalformedXML", f"one request deletes 1 to {DELETES_MAX} objects")
-    is_quiet, turns = asked.findtext("{*}Quiet") == "true", asyncio.Semaphore(_DELETES_AT_ONCE)
+    is_quiet, slots = root.findtext("{*}Quiet") == "true", asyncio.Semaphore(_DELETES_AT_ONCE)
 
-    async def delete(one: Element) -> str:
-        key = one.findtext("{*}Key", "")
+    async def delete(element: Element) -> str:
+        key = element.findtext("{*}Key", "")
         try:
-            async with turns:
-                await _delete_listed(bucket, key.encode(), one)
+            async with slots:
+                await _delete_listed(bucket, key.encode(), element)
         except (FsError, S3Error) as error:
             return nested("Error", elements(Key=key, Code=translated(error).code, Message=translated(error)))
-        return "" if is_quiet else nested("Deleted", elements(Key=key, VersionId=one.findtext("{*}VersionId")))
+        return "" if is_quiet else nested("Deleted", elements(Key=key, VersionId=element.findtext("{*}VersionId")))
 
     return document("DeleteResult", await asyncio.gather(*map(delete, objects)))
 
 
-async def _delete_listed(bucket: Bucket, key: bytes, one: Element) -> None:
-    if one.findtext("{*}VersionId", "null") != "null":
+async def _delete_listed(bucket: Bucket, key: bytes, element: Element) -> None:
+    if element.findtext("{*}VersionId", "null") != "null":
         raise S3Error("NoSuchVersion", "objects have no versions")
-    if one.find("{*}Size") is not None or one.find("{*}LastModifiedTime") is not None:
+    if element.find("{*}Size") is not None or element.find("{*}LastModifiedTime") is not None:
         raise S3Error("NotImplemented", "the only condition of a delete is the ETag")
-    etag = one.findtext("{*}ETag")
+    etag = element.findtext("{*}ETag")
     conditions = {} if etag is None else {"if-match": etag}
     _refuse_conditions(conditions, key)
-    _, checked = split(b"//" + key)  # as the key of a path, with an empty bucket
+    _, checked = split(b"//" + key)  # validate it like the key in a path
     await bucket.delete(checked, bucket.condition(conditions))

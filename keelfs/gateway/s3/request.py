@@ -1,4 +1,4 @@
-"""A request in S3's terms, and the parts of an answer."""
+"""A parsed S3 request, and helpers that build responses."""
 
 from __future__ import annotations
 
@@ -67,9 +67,9 @@ def split(path: bytes) -> tuple[bytes, bytes]:
     return bucket, key
 
 
-def number(text: str, what: str) -> int:
+def number(text: str, name: str) -> int:
     if not _NUMBER.fullmatch(text):
-        raise S3Error("InvalidArgument", f"{what} must be a number, 0 or more")
+        raise S3Error("InvalidArgument", f"{name} must be a number, 0 or more")
     return int(text)
 
 
@@ -99,8 +99,8 @@ def nested(name: str, *inner: str) -> str:
 
 
 def document(name: str, inner: Iterable[str], status: int = 200) -> Reply:
-    space = "" if name == "Error" else ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
-    body = f'<?xml version="1.0" encoding="UTF-8"?>\n<{name}{space}>{"".join(inner)}</{name}>'
+    xmlns = "" if name == "Error" else ' xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
+    body = f'<?xml version="1.0" encoding="UTF-8"?>\n<{name}{xmlns}>{"".join(inner)}</{name}>'
     return Reply(status, {"content-type": "application/xml"}, body.encode())
 
 

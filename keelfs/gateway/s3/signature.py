@@ -28,14 +28,14 @@ _EMPTY: Final = hashlib.sha256().hexdigest()
 
 @dataclass(frozen=True, slots=True)
 class SignatureFields:
-    """What a request says of its signature."""
+    """The signature parameters of a request."""
 
     key: str
     scope: str
     date: str
     signed_headers: str
     signature: str
-    payload: str  # the SHA-256 of the body, or the name of a way to send it
+    payload: str  # the SHA-256 of the body, or a keyword such as UNSIGNED-PAYLOAD
 
 
 class SignatureChecker:
@@ -61,7 +61,7 @@ class SignatureChecker:
         names = fields.signed_headers.split(";")
         if "host" not in names or any(name.startswith("x-amz-") and name not in names for name in request.headers):
             raise S3Error("AccessDenied", "the Host header and all x-amz- headers must be signed")
-        if len(set(names)) != len(names):  # each repetition would cost the header's length, and needs no secret
+        if len(set(names)) != len(names):  # repeated names would multiply the work for an unauthenticated request
             raise S3Error("AuthorizationHeaderMalformed", "SignedHeaders must name each header once")
         query = sorted(
             (quote(name, ""), quote(value, "")) for name, value in request.query.items() if name != "X-Amz-Signature"
@@ -93,8 +93,8 @@ def signature_of(request: S3Request, now: float) -> SignatureFields:
     elif query.get("X-Amz-Algorithm") == ALGORITHM:
         fields = {name.removeprefix("X-Amz-"): value for name, value in query.items()}
         date, expires = fields.get("Date", ""), fields.get("Expires", "")
-        lasts_s = int(expires) if re.fullmatch("[0-9]{1,6}", expires) else -1
-        if not 0 < lasts_s <= EXPIRES_MAX_S or not -SKEW_S <= now - _seconds(date) <= lasts_s:
+        lifetime_s = int(expires) if re.fullmatch("[0-9]{1,6}", expires) else -1
+        if not 0 < lifetime_s <= EXPIRES_MAX_S or not -SKEW_S <= now - _seconds(date) <= lifetime_s:
             raise S3Error("AccessDenied", "the URL has expired, or is meant to last longer than 7 days")
         payload = headers.get("x-amz-content-sha256", UNSIGNED)
     elif scheme == "AWS" or "AWSAccessKeyId" in query:

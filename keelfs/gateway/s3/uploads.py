@@ -1,4 +1,4 @@
-"""The multipart uploads of one access key. Their parts are open files without names, so they end with the gateway's session."""
+"""The multipart uploads of one access key. Their parts are open unnamed files, which are lost with the gateway's session."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class MultipartUpload:
     begun_s: float
     used_s: float
     parts: dict[int, UploadPart] = field(default_factory=dict)
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # held while `parts` changes or is read from
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # held while `parts` changes or is read from
 
 
 class Uploads:
@@ -55,7 +55,9 @@ class Uploads:
         return upload
 
     def of_bucket(self, bucket: bytes) -> list[MultipartUpload]:
-        return sorted((one for one in self._uploads.values() if one.bucket == bucket), key=lambda one: (one.key, one.id))
+        return sorted(
+            (upload for upload in self._uploads.values() if upload.bucket == bucket), key=lambda upload: (upload.key, upload.id)
+        )
 
     def add(self, upload: MultipartUpload, number: int, part: UploadPart) -> None:
         """Add or replace a part. The upload owns the part's file if this returns."""
@@ -74,5 +76,7 @@ class Uploads:
             upload.parts.popitem()[1].file.close()
 
     def expire(self, monotonic_s: float) -> None:
-        for upload in [one for one in self._uploads.values() if monotonic_s - one.used_s > IDLE_S and not one.turn.locked()]:
+        for upload in [
+            upload for upload in self._uploads.values() if monotonic_s - upload.used_s > IDLE_S and not upload.lock.locked()
+        ]:
             self.end(upload)

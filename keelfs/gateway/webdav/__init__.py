@@ -1,1 +1,1 @@
-"""WebDAV, by the library WsgiDAV. Start at app.py."""
+"""The WebDAV protocol, built on WsgiDAV. Start at app.py."""

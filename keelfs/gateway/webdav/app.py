@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from keelfs.gateway.tenants import KeyTenant, Tenants
     from keelfs.gateway.tree import Tree
 
-THREADS: Final = 32  # of one key; further requests wait
+THREADS: Final = 32  # per access key; further requests wait
 _METHODS: Final = frozenset(
     ("GET", "HEAD", "PUT", "DELETE", "OPTIONS", "PROPFIND", "PROPPATCH", "MKCOL", "COPY", "MOVE", "LOCK", "UNLOCK")
 )
-#: A browser that has logged in must not run a stored page with that login.
+#: These headers keep a logged-in browser from running a stored HTML page with the user's credentials.
 _HEADERS: Final = [(b"content-security-policy", b"sandbox"), (b"x-content-type-options", b"nosniff")]
 
 
@@ -52,7 +52,7 @@ class DavApp:
         self.app: Any = WSGIMiddleware(WsgiDAVApp(settings), THREADS, send_queue_size=2)
 
     def expire(self, now_s: float) -> None:
-        """Do nothing: WsgiDAV ends its locks itself."""
+        """Do nothing: WsgiDAV expires its locks itself."""
 
 
 class WebDavGateway:
@@ -75,7 +75,7 @@ class WebDavGateway:
 
         async def send_safely(message: Message) -> None:
             if "headers" in message:  # uvicorn adds the date
-                message["headers"] = [*(one for one in message["headers"] if one[0] != b"date"), *_HEADERS]
+                message["headers"] = [*(header for header in message["headers"] if header[0] != b"date"), *_HEADERS]
             await send(message)
 
         with contextlib.ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""What WebDAV does with whole files and trees. Runs on the event loop. Errors are FsError."""
+"""WebDAV's operations on whole files and trees. They run on the event loop, and raise FsError."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def parent_of(tree: Tree, names: Names) -> Attr:
 
 
 async def always(_: Attr | None) -> None:
-    pass
+    """The Condition that allows every change."""
 
 
 async def publish(tree: Tree, file: GatewayFile, names: Names, properties_of: Attr | None, condition: Condition) -> None:
@@ -44,7 +44,7 @@ async def _copy_properties(tree: Tree, source: Attr | None, target: Attr) -> Non
 
 
 async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = always, *, below: Condition = always) -> None:
-    """Remove a file or a whole tree. `condition` is for a file, and `below` for the files in a directory."""
+    """Remove a file or a whole tree. `condition` is checked for a single file, and `below` for each file in a tree."""
     parent = await parent_of(tree, names)
     if not is_directory(attr):
         await tree.remove(parent, names[-1], condition)
@@ -56,8 +56,8 @@ async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = al
 
 async def _require_plain(tree: Tree, parent: Attr, name: bytes, directory: Attr) -> None:
     await tree.require_plain(parent, name, directory)
-    for below in (await tree.members(directory, MEMBERS_MAX, files=False)).items():
-        await on_own_stack(_require_plain(tree, directory, *below))
+    for subdirectory in (await tree.members(directory, MEMBERS_MAX, files=False)).items():
+        await on_own_stack(_require_plain(tree, directory, *subdirectory))
 
 
 async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> bool:
@@ -90,8 +90,11 @@ async def move(tree: Tree, source: Names, attr: Attr, target: Names, *, replace:
 
 
 async def _move_by_copying(tree: Tree, source: Names, attr: Attr, target: Names, condition: Condition) -> None:
-    """Copy a source, and remove only what was copied. After a change during the copy, remove nothing, because a repeated move
-    would replace the destination."""
+    """Move by copying the source and then removing only what was copied.
+
+    If the source changed during the copy, nothing is removed. Otherwise a retry would replace the destination with what is left
+    of the source.
+    """
     copied = await _add_versions(tree, attr, {})
 
     async def is_copied(file: Attr | None) -> None:
@@ -105,7 +108,7 @@ async def _move_by_copying(tree: Tree, source: Names, attr: Attr, target: Names,
 
 
 async def _add_versions(tree: Tree, attr: Attr, versions: dict[int, int]) -> dict[int, int]:
-    """The data version of each file in a tree, by inode number."""
+    """Add the data version of each file in a tree to `versions`, by inode number, and return `versions`."""
     if is_directory(attr):
         for member in (await tree.members(attr, MEMBERS_MAX)).values():
             await on_own_stack(_add_versions(tree, member, versions))

@@ -1,4 +1,4 @@
-"""Corrects or refuses the requests that WsgiDAV would misread, or serve without a bound. Errors are DAVError."""
+"""Corrects or refuses the requests that WsgiDAV would misread, or serve at unbounded cost. Errors are DAVError."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ request_server.urlparse = _split_destination
 
 
 def is_utf8(path: bytes) -> bool:
-    """Whether a path is valid UTF-8. uvicorn and WsgiDAV replace other bytes, so different names would become one."""
+    """Whether a path is valid UTF-8. uvicorn and WsgiDAV replace other bytes, so different names would collide."""
     return path.decode(errors="ignore").encode() == path
 
 
@@ -45,8 +45,10 @@ def prepare(environ: Environ) -> None:
         if b"?" in raw or not is_utf8(decoded := unquote_to_bytes(raw)):
             raise DAVError(400, "the Destination must be UTF-8, and without a query")
         environ["HTTP_DESTINATION"] = quote(decoded, "/:")
-    asked = _RANGE.fullmatch(environ.get("HTTP_RANGE", ""))
-    if asked is None or (asked[2] and int(asked[1]) > int(asked[2])):  # WsgiDAV would send some other range
+    range_match = _RANGE.fullmatch(environ.get("HTTP_RANGE", ""))
+    if range_match is None or (
+        range_match[2] and int(range_match[1]) > int(range_match[2])
+    ):  # WsgiDAV would send some other range
         environ.pop("HTTP_RANGE", None)
 
 

@@ -1,5 +1,7 @@
-"""Shows a Tree to WsgiDAV, which calls these classes in threads. `Provider.run` is the way to the event loop, and the boundary
-at which an FsError becomes WsgiDAV's error."""
+"""Exposes a Tree to WsgiDAV, which calls these classes from its threads.
+
+`Provider.run` runs a coroutine on the event loop, and converts FsError to DAVError.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,8 @@ log = get_logger(__name__)
 
 T = TypeVar("T")
 
-#: Of one PROPFIND, whose answer WsgiDAV builds in memory. Long names and stored properties count as several.
+#: The maximum number of properties in one PROPFIND response, which WsgiDAV builds in memory. Long names and stored properties
+#: count as several.
 PROPERTIES_MAX: Final = 1_500_000
 LOCKS_MAX: Final = 1000
 _CREATED: Final = "keelfs.created"
@@ -81,7 +84,7 @@ class Provider(DAVProvider):  # type: ignore[misc]
         return None if path is None or attr is None else _resource(path, environ, attr)
 
     def custom_request_handler(self, environ: Environ, start_response: Callable[..., Any], default_handler: Any) -> Any:
-        """Refuse what WsgiDAV would do without a bound, or without looking at a condition."""
+        """Validate a request and enforce the gateway's limits before WsgiDAV handles it."""
         method = environ["REQUEST_METHOD"]
         checks.prepare(environ)
         if method == "LOCK" and not self.tree.may_change:
@@ -89,8 +92,8 @@ class Provider(DAVProvider):  # type: ignore[misc]
         if method == "LOCK" and len(self.lock_manager.get_url_lock_list("/", recursive=True)) >= LOCKS_MAX:
             raise DAVError(507, f"this access key has {LOCKS_MAX} locks")
 
-        def start(status: str, headers: object, *more: object) -> Any:
-            return start_response("201 Created" if environ.get(_CREATED) else status, headers, *more)
+        def start(status: str, headers: object, *exc_info: object) -> Any:
+            return start_response("201 Created" if environ.get(_CREATED) else status, headers, *exc_info)
 
         return default_handler(environ, start)
 
@@ -116,7 +119,7 @@ class _Resource:
         return min(max(self.attr.fields.mtime_s, 0), 1 << 37)
 
     async def _condition(self, old: Attr | None) -> None:
-        """Check If-Match and If-None-Match. WsgiDAV did so at the start, but only now can no other request come between."""
+        """Check If-Match and If-None-Match again at the time of the change. WsgiDAV's earlier check can race with others."""
         match, none_match = self.environ.get("HTTP_IF_MATCH"), self.environ.get("HTTP_IF_NONE_MATCH")
         if match is not None and (old is None or not matches(match, derived_etag(old))):
             raise DAVError(412)
@@ -138,13 +141,13 @@ class _Resource:
                 raise DAVError(412)
 
         tree, target = self.provider.tree, _names(dest_path)
-        return self._to(
+        return self._write_target(
             target, lambda: changes.copy(tree, _names(self.path), self.attr, target, condition, deep=depth_infinity)
         )
 
     def handle_move(self, dest_path: str) -> bool:
         tree, target = self.provider.tree, _names(dest_path)
-        self._to(target, lambda: changes.move(tree, _names(self.path), self.attr, target, replace=self._may_replace))
+        self._write_target(target, lambda: changes.move(tree, _names(self.path), self.attr, target, replace=self._may_replace))
         self.remove_all_locks(recursive=True)
         return True
 
@@ -152,11 +155,11 @@ class _Resource:
     def _may_replace(self) -> bool:
         return bool(self.environ["HTTP_OVERWRITE"] == "T")
 
-    def _to(self, target: Names, work: Callable[[], Coroutine[None, None, None]]) -> bool:
+    def _write_target(self, target: Names, work: Callable[[], Coroutine[None, None, None]]) -> bool:
         run = self.provider.run
-        was_taken = self._may_replace and run(changes.clear_target(self.provider.tree, _names(self.path), self.attr, target))
+        existed = self._may_replace and run(changes.clear_target(self.provider.tree, _names(self.path), self.attr, target))
         run(work())
-        self.environ[_CREATED] = not was_taken
+        self.environ[_CREATED] = not existed
         return True
 
     # properties that clients set
@@ -169,12 +172,12 @@ class _Resource:
 
     def get_properties(self, mode: str, *, name_list: list[str] | None = None) -> Any:
         names = name_list and list(dict.fromkeys(name_list))
-        found = super().get_properties(mode, name_list=names)  # type: ignore[misc]
-        count = sum(1 + len(name) // 64 for name, _ in found) + sum(map(len, (self._stored or {}).values())) // 8
+        properties = super().get_properties(mode, name_list=names)  # type: ignore[misc]
+        count = sum(1 + len(name) // 64 for name, _ in properties) + sum(map(len, (self._stored or {}).values())) // 8
         self.environ[_COUNTED] = self.environ.get(_COUNTED, 0) + count
         if self.environ[_COUNTED] > PROPERTIES_MAX:
             raise DAVError(507, "the answer would be too large; ask for fewer properties")
-        return found
+        return properties
 
     def get_property_names(self, *, is_allprop: bool) -> list[str]:
         return [*super().get_property_names(is_allprop=is_allprop), *self._properties()]  # type: ignore[misc]
@@ -200,7 +203,10 @@ class _Resource:
 
 
 def _usable(stored: bytes) -> dict[str, str]:
-    """The valid ones among stored properties. A file's owner can set any value, and must not spoil the listing."""
+    """Parse the stored properties, and return the valid ones.
+
+    A file's owner can set the attribute to anything, and that must not break listings.
+    """
     usable = {}
     with contextlib.suppress(ValueError, TypeError, AttributeError, SyntaxError, RecursionError):
         for name, xml in json.loads(stored).items():
@@ -219,24 +225,24 @@ class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
         return f"{self.path.rstrip('/')}/{name}"
 
     def get_member_list(self) -> list[_Resource]:
-        """List the directory, without names that have control characters, which XML cannot hold."""
-        found = self.provider.run(self.provider.tree.members(self.attr, changes.MEMBERS_MAX))
-        return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found.items()]
+        """Return a resource for each file and subdirectory."""
+        members = self.provider.run(self.provider.tree.members(self.attr, changes.MEMBERS_MAX))
+        return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in members.items()]
 
     def get_member_names(self) -> list[str]:
-        return [one.path.rpartition("/")[2] for one in self.get_member_list()]
+        return [member.path.rpartition("/")[2] for member in self.get_member_list()]
 
     def create_collection(self, name: str) -> None:
         self.provider.run(self.provider.tree.make_directory(self.attr, name.encode()))
 
     def create_empty_resource(self, name: str) -> _File:
         """Create an empty file. For a PUT, it appears only when it is complete."""
-        made = _File(self._below(name), self.environ, self.attr)
-        made.is_new = True
+        file = _File(self._below(name), self.environ, self.attr)
+        file.is_new = True
         if self.environ["REQUEST_METHOD"] != "PUT":
             self.environ["HTTP_IF_NONE_MATCH"] = "*"
-            made.writelines(())
-        return made
+            file.writelines(())
+        return file
 
 
 class _File(_Resource, DAVNonCollection):  # type: ignore[misc]

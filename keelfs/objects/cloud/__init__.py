@@ -4,7 +4,7 @@
     storage_classes.py             the classes of objects, and restores from archives
     listing.py, native.py          listings; transfers through obstore
     bucket_api.py                  the configuration of an S3 bucket, through boto3
-    connection.py                  signed requests, with the present credentials, region and time
+    connection.py                  signed requests, with the current credentials, region and time
     s3.py, gcs.py, azure.py        what each cloud does in its own way (account.py)
     signing.py, http.py, faults.py signatures; one request; what a failure means, and retries
     bucket.py                      URLs, and the table of clouds

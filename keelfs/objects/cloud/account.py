@@ -1,4 +1,4 @@
-"""The interface of what each cloud does in its own way: addresses, credentials and signatures."""
+"""The interface for everything that differs between clouds: endpoints, credentials and signatures."""
 
 from __future__ import annotations
 
@@ -16,15 +16,18 @@ from keelfs.objects.cloud.signing import Signer
 from keelfs.objects.object_store import NoCredentials, StoreUrlError
 
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
-_WANTS_CHECKSUM: Final = ("InvalidRequest", "MissingContentMD5")
+_CHECKSUM_REQUIRED_CODES: Final = ("InvalidRequest", "MissingContentMD5")
 _LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 
-#: The credentials of the moment, by obstore's names.
+#: The current credentials, keyed by the names that obstore uses.
 Secret = Mapping[str, str]
 
 
 class BucketRequest(NamedTuple):
-    """A request to a bucket. `key` includes the URL's prefix; empty for the bucket itself. Header names are lower case."""
+    """A request to a bucket.
+
+    `key` includes the URL's prefix, and is empty in a request for the bucket itself. Header names are lower case.
+    """
 
     method: str
     key: str = ""
@@ -34,45 +37,51 @@ class BucketRequest(NamedTuple):
 
     @property
     def is_copy(self) -> bool:
-        """Whether the store takes the object from another one, and answers with a document."""
+        """Whether this is a server-side copy, which the store answers with an XML document."""
         return any(name.endswith("-copy-source") for name in self.headers)
 
 
 class CloudAccount(Protocol):
-    """One search for the credentials of a bucket. Methods may block, and raise ObjectStoreError.
+    """Finds the credentials for one bucket and authorizes requests with them. Methods may block, and raise ObjectStoreError.
 
-    It is made from a BucketUrl, the variables that may hold credentials, and the name of a profile."""
+    An implementation is constructed from a BucketUrl, the variables that may hold credentials, and a profile name.
+    """
 
     base: str  # the URL of the bucket, without a slash at its end
     has_keys: bool  # the variables hold complete credentials
 
     @property
     def files(self) -> Sequence[str]:
-        """The files whose change may change the credentials."""
+        """The files to watch for new credentials."""
 
     def secret(self) -> Secret:
-        """The credentials, renewed if they are about to expire. Only one thread calls this at a time."""
+        """Return the credentials, renewing them if they are about to expire. Only one thread calls this at a time."""
 
     def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
-        """The URL and the headers to send. Without TLS, they must make the store refuse a damaged body."""
+        """Return the URL and the headers to send. Without TLS, they must include a checksum, so that the store rejects a
+        corrupted body.
+        """
 
     def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
-        """The name of obstore's class, and its configuration without the credentials."""
+        """Return the name of obstore's store class, and its configuration without the credentials."""
 
     def signer(self, secret: Secret) -> Signer: ...
 
     def creation(self) -> tuple[BucketRequest, BucketRequest]:
-        """The requests that look at the bucket, and that create it."""
+        """Return two requests: the first checks whether the bucket exists, and the second creates it."""
 
 
 def canonical(endpoint: str) -> str:
-    """The endpoint with its host as in the Host header, which signatures cover."""
+    """Normalize an endpoint so that its host matches the Host header, which signatures cover."""
     url = urlsplit(endpoint)
     return f"{url.scheme}://{url.netloc.lower().removesuffix(_DEFAULT_PORTS[url.scheme])}{url.path.rstrip('/')}"
 
 
 def md5_header(url: str, body: Sequence[Buffer]) -> dict[str, str]:
-    """The one checksum that every store verifies. It is slow, so it is left out with TLS."""
+    """Return the Content-MD5 header for a body, or no header over TLS.
+
+    MD5 is the only checksum that every store verifies, but it is slow.
+    """
     return {} if not body or url.startswith("https:") else _md5(body)
 
 
@@ -84,35 +93,38 @@ def _md5(body: Sequence[Buffer]) -> dict[str, str]:
 
 
 class Md5OnDemand:
-    """Adds Content-MD5 to the uploads to a bucket that wants a checksum, as S3 does with an object lock. Mounts may not read
-    the bucket's configuration, so the first refusal tells. Thread-safe."""
+    """Adds Content-MD5 to uploads if the bucket requires a checksum, as S3 does with Object Lock. Thread-safe.
+
+    Mounts may lack permission to read the bucket's configuration, so the requirement is detected from the first rejected
+    upload.
+    """
 
     def __init__(self) -> None:
         self.is_needed = False
 
     def upload(self, send: Callable[[dict[str, str]], HttpResponse], body: Sequence[Buffer]) -> HttpResponse:
-        """Upload, with Content-MD5 if the store demands it. `send` makes the request with these further headers."""
+        """Upload, with Content-MD5 if the store requires it. `send` takes extra headers and makes the request."""
         if not self.is_needed:
-            answer = send({})
-            if answer.status != 400 or code_of(answer) not in _WANTS_CHECKSUM:
-                return answer
-        answer = send(_md5(body))
-        self.is_needed |= answer.status < 300  # the same codes have other causes, too
-        return answer
+            response = send({})
+            if response.status != 400 or code_of(response) not in _CHECKSUM_REQUIRED_CODES:
+                return response
+        response = send(_md5(body))
+        self.is_needed |= response.status < 300  # the same codes have other causes, too
+        return response
 
 
 def location(region: str | None) -> list[bytes]:
-    """The body of a request that creates a bucket."""
+    """Return the body of a request that creates a bucket in `region`."""
     constraint = f"<LocationConstraint>{region}</LocationConstraint>"
     return [f"<CreateBucketConfiguration>{constraint}</CreateBucketConfiguration>".encode()] if region else []
 
 
 def require_tls(base: str) -> None:
-    """Raise StoreUrlError if a token would cross a network in plain text: whoever sees it can use it."""
+    """Raise StoreUrlError if a bearer token would cross a network in plain text, where an eavesdropper could steal it."""
     if not base.startswith("https:") and urlsplit(base).hostname not in _LOOPBACK:
         raise StoreUrlError("a token is not sent without TLS; use an https:// endpoint")
 
 
-def no_credentials(bucket: BucketUrl, why: object) -> NoCredentials:
-    reason = str(why).strip().partition("\n")[0].rstrip(".")[:300]
+def no_credentials(bucket: BucketUrl, cause: object) -> NoCredentials:
+    reason = str(cause).strip().partition("\n")[0].rstrip(".")[:300]
     return NoCredentials(f"found no credentials for {bucket.name('')}: {reason} (set {bucket.cloud.credentials})")

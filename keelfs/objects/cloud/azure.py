@@ -19,9 +19,9 @@ from keelfs.objects.object_store import ObjectStoreError
 
 _API_VERSION: Final = "2023-11-03"
 _SCOPE: Final = "https://storage.azure.com/.default"
-_RENEWED_BEFORE_S: Final = 120.0
-#: The standard headers that a signature covers, in its order.
-_SIGNED: Final = (
+_RENEWAL_MARGIN_S: Final = 120.0
+#: The standard headers that a signature covers, in signing order.
+_SIGNED_HEADERS: Final = (
     *("content-encoding", "content-language", "content-length", "content-md5", "content-type", "date"),
     *("if-modified-since", "if-match", "if-none-match", "if-unmodified-since", "range"),
 )
@@ -52,7 +52,7 @@ class AzureAccount:
             except ValueError:
                 raise no_credentials(self._bucket, "the account key is not in base64") from None
             return {"access_key": self._key} if self._key else {"sas_token": self._signature}
-        if time.time() > self._expires_s - _RENEWED_BEFORE_S:
+        if time.time() > self._expires_s - _RENEWAL_MARGIN_S:
             self._token, self._expires_s = self._new_token()
         return {"token": self._token}
 
@@ -65,9 +65,12 @@ class AzureAccount:
             return f"{url}{'&' if request.query else '?'}{secret['sas_token']}", headers
         if "token" in secret:
             return url, headers | {"authorization": f"Bearer {secret['token']}"}
-        lines = [request.method, *("" if headers.get(name) == "0" else headers.get(name, "") for name in _SIGNED)]
+        lines = [request.method, *("" if headers.get(name) == "0" else headers.get(name, "") for name in _SIGNED_HEADERS)]
         lines += [f"{name}:{value}" for name, value in sorted(headers.items()) if name.startswith("x-ms-")]
-        lines += [f"/{self._bucket.owner}{urlsplit(url).path}", *(":".join(one) for one in sorted(request.query.items()))]
+        lines += [
+            f"/{self._bucket.owner}{urlsplit(url).path}",
+            *(":".join(parameter) for parameter in sorted(request.query.items())),
+        ]
         signature = hmac.digest(base64.b64decode(secret["access_key"]), "\n".join(lines).encode(), "sha256")
         return url, headers | {"authorization": f"SharedKey {self._bucket.owner}:{base64.b64encode(signature).decode()}"}
 
@@ -88,7 +91,7 @@ class AzureAccount:
             raise no_credentials(self._bucket, extras.missing("azure", error)) from None
         quiet_library("azure", keep_errors=True)
         try:
-            if self._identity is None:  # the default would see only the environment, and no file of keys
+            if self._identity is None:  # DefaultAzureCredential reads only the environment, not our key files
                 self._identity = ClientSecretCredential(*self._principal) if all(self._principal) else DefaultAzureCredential()
             no_proxy.apply_to_libraries()
             token = self._identity.get_token(_SCOPE)

@@ -14,14 +14,16 @@ from keelfs.objects.object_store import StoreUrlError
 
 @dataclass(frozen=True, slots=True)
 class Cloud:
+    """The names and features that differ between cloud providers."""
+
     usage: str
-    variables: str  # the start of the names of its environment variables
-    credentials: str  # completes "set ..."
-    headers: str  # the start of the names of its own headers
-    version: tuple[str, str]  # the header that tells an object's version, and the parameter that asks for one
-    expiry: str  # the header of an object that a lifecycle rule will delete
+    variables: str  # the prefix of its environment variables
+    credentials: str  # how to supply credentials; follows "set " in error messages
+    headers: str  # the prefix of its vendor-specific headers
+    version: tuple[str, str]  # the header that reports an object's version, and the parameter that requests one
+    expiry: str  # the header which shows that a lifecycle rule will delete an object
     options: tuple[str, ...]
-    upload_options: Mapping[str, str]  # further options, and the headers that carry them
+    upload_options: Mapping[str, str]  # URL options for uploads -> the headers that carry them
     #: The signed headers that keep a presigned upload from replacing or copying an object, and from exceeding {size}.
     url_limits: Mapping[str, str] = field(default_factory=dict)
     why_no_urls: str = ""
@@ -78,8 +80,8 @@ CLOUDS: Final = {
 }
 
 _NAME: Final = re.compile(r"[\w.:-]{1,255}", re.ASCII)
-_WORD: Final = r"[\w.:/-]{1,2048}", "letters, digits and . : / _ -"
-_VALUES: Final = {
+_DEFAULT_OPTION_SYNTAX: Final = r"[\w.:/-]{1,2048}", "letters, digits and . : / _ -"
+_OPTION_SYNTAX: Final = {
     "endpoint": (r"https?://[^\s@/?#]+(/[^\s?#]*)?", "http://HOST[:PORT] or https://HOST[:PORT], without credentials"),
     "path_style": ("0|1", "0 or 1"),
     "sse": ("AES256|aws:kms|aws:kms:dsse", "AES256, aws:kms or aws:kms:dsse"),
@@ -107,10 +109,10 @@ class BucketUrl(NamedTuple):
         if cloud is None:
             raise StoreUrlError(f"a bucket's URL starts with one of {', '.join(f'{scheme}://' for scheme in CLOUDS)}")
         if "@" in parts.netloc:
-            raise StoreUrlError(f"a URL holds no credentials: set {cloud.credentials}")
+            raise StoreUrlError(f"a URL must not contain credentials: set {cloud.credentials}")
         options = _options(cloud, parts.query)
         if not _NAME.fullmatch(parts.netloc) or ("account" in cloud.options and "account" not in options):
-            raise StoreUrlError(f"such a store is {cloud.usage}")
+            raise StoreUrlError(f"the URL must have the form {cloud.usage}")
         prefix, endpoint = parts.path.strip("/"), options.get("endpoint")
         return cls(
             parts.netloc,
@@ -132,7 +134,7 @@ class BucketUrl(NamedTuple):
         return dict(self.upload_headers).get(self.cloud.class_header, self.cloud.standard_class)
 
     def headers_for(self, storage_class: str) -> dict[str, str]:
-        """The headers of an upload into this class; "" = the store's default."""
+        """Return the headers for an upload into this storage class. An empty name selects the store's default."""
         return dict(self.upload_headers) | ({self.cloud.class_header: storage_class} if storage_class else {})
 
     def name(self, key: str) -> str:
@@ -140,23 +142,24 @@ class BucketUrl(NamedTuple):
         return f"{self.scheme}://{self.bucket}/{key}"
 
     def put_headers(self, size: int, storage_class: str = "") -> dict[str, str]:
-        """The signed headers of a presigned upload: it has exactly this size, and replaces no object."""
+        """Return the signed headers that limit a presigned upload to exactly `size` bytes and prevent an overwrite."""
         limits = {name: value.format(size=size) for name, value in self.cloud.url_limits.items()}
         return {"content-length": str(size), **limits, **self.headers_for(storage_class)}
 
 
 def _options(cloud: Cloud, query: str) -> dict[str, str]:
     """Parse and check the options in a URL's query, and drop the empty ones."""
-    given, known = dict(parse_qsl(query, keep_blank_values=True)), {*cloud.options, *cloud.upload_options}
-    if unknown := sorted(given.keys() - known):
-        raise StoreUrlError(f"it has the unknown option {', '.join(unknown)} (known: {', '.join(sorted(known))})")
-    options = {name: value for name, value in given.items() if value}
+    parameters = dict(parse_qsl(query, keep_blank_values=True))
+    supported = {*cloud.options, *cloud.upload_options}
+    if unknown := sorted(parameters.keys() - supported):
+        raise StoreUrlError(f"it has the unknown option {', '.join(unknown)} (known: {', '.join(sorted(supported))})")
+    options = {name: value for name, value in parameters.items() if value}
     for name, value in options.items():
-        pattern, meaning = _VALUES.get(name, _WORD)
+        pattern, meaning = _OPTION_SYNTAX.get(name, _DEFAULT_OPTION_SYNTAX)
         if not re.fullmatch(pattern, value, re.ASCII):
-            raise StoreUrlError(f"{name} is {meaning}")
+            raise StoreUrlError(f"{name} must be {meaning}")
     if options.get("storage_class") in ARCHIVE_CLASSES:
         raise StoreUrlError(f"objects of the class {options['storage_class']} cannot be read at once; choose another class")
-    if "sse" in known and "kms_key" in options and not options.setdefault("sse", "aws:kms").startswith("aws:kms"):
+    if "sse" in supported and "kms_key" in options and not options.setdefault("sse", "aws:kms").startswith("aws:kms"):
         raise StoreUrlError("kms_key needs sse=aws:kms")
     return options

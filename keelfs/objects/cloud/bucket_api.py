@@ -1,7 +1,7 @@
 """Reads the configuration of an S3 bucket with boto3.
 
-boto3 makes the requests and parses the answers, and the BucketConnection sends them. So they have the keys, region, clock,
-proxy and authorities of all other requests to the bucket, and their answers are bounded.
+boto3 builds the requests and parses the responses, but the BucketConnection sends them. So they use the same credentials,
+region, clock offset, proxy and CA certificates as all other requests to the bucket, and the response size is limited.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _NOT_SET: Final = frozenset(
 
 
 class _Body:
-    """What botocore needs of an answer's stream."""
+    """A minimal response stream for botocore."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -39,22 +39,22 @@ class _Body:
 
 
 class BucketApi:
-    """Methods block, and raise ObjectStoreError."""
+    """Reads a bucket's configuration. Methods block, and raise ObjectStoreError."""
 
     def __init__(self, connection: BucketConnection) -> None:
         self._connection = connection
         self._client: Any = None
 
-    def get(self, what: str) -> dict[str, Any]:
-        """The answer of boto3's `get_<what>`. Empty if the bucket has no such configuration."""
+    def get(self, setting: str) -> dict[str, Any]:
+        """Return the response of boto3's `get_<setting>`, which is empty if the bucket has no such configuration."""
         try:
             self._client = self._client or self._new_client()
-            found: dict[str, Any] = getattr(self._client, f"get_{what}")(Bucket="bucket")
+            response: dict[str, Any] = getattr(self._client, f"get_{setting}")(Bucket="bucket")
         except (BotoCoreError, ClientError) as error:
             raise ObjectStoreError(str(error)[:200], transient=False) from error
-        except (ResponseParserError, ValueError, RuntimeError) as error:  # the last two: of a number or a date
+        except (ResponseParserError, ValueError, RuntimeError) as error:  # the last two mean an invalid number or date
             raise ObjectStoreError("the store's answer is malformed", transient=False) from error
-        return found
+        return response
 
     def _new_client(self) -> Any:
         config = Config(signature_version=UNSIGNED, retries={"total_max_attempts": 1})
@@ -64,10 +64,12 @@ class BucketApi:
 
     def _send(self, request: Any, **_: object) -> AWSResponse:
         query = dict(parse_qsl(urlsplit(request.url).query, keep_blank_values=True))
-        answer = self._connection.retried(
-            lambda: self._connection.send(BucketRequest("GET", query=query), "read it", expected=(404,), most=_ANSWER_BYTES_MAX)
+        response = self._connection.retried(
+            lambda: self._connection.send(
+                BucketRequest("GET", query=query), "read it", expected=(404,), max_bytes=_ANSWER_BYTES_MAX
+            )
         )
-        if answer.status == 404 and faults.code_of(answer) not in _NOT_SET:
-            raise faults.refusal(answer, "read it", None)
+        if response.status == 404 and faults.code_of(response) not in _NOT_SET:
+            raise faults.refusal(response, "read it", None)
         headers: Any = {}
-        return AWSResponse(request.url, 200, headers, _Body(b"" if answer.status == 404 else bytes(answer.body)))
+        return AWSResponse(request.url, 200, headers, _Body(b"" if response.status == 404 else bytes(response.body)))

@@ -1,11 +1,11 @@
-"""Sends signed requests to one bucket, and keeps up with what changes meanwhile.
+"""Sends signed requests to one bucket, and adapts when credentials, permissions, the region or the clock change.
 
-- Credentials: they are searched again when one of their files changes, and when the store refuses them. If the store has
-  accepted this process before, a refusal of its keys is transient: new keys often arrive after the old ones have ended.
-  A file may be half written or wrong, so the old keys stay in use if it has none, or if the store refuses the new ones.
-- Permissions: a changed policy reaches a store's servers one by one. So the first seconds of denials are transient, too.
-- The region: a store that names another one is asked there.
-- The time: if the store's clock differs from ours, requests are signed with the store's.
+- Credentials are reloaded when one of their files changes, and when the store rejects them. If the store has accepted this
+  process before, a rejection is treated as transient, because new keys often arrive after the old ones have expired. A file may
+  be half written or wrong, so the old keys stay in use if it contains no keys, or if the store rejects the new ones.
+- A changed policy reaches a store's servers one by one, so denials are also treated as transient for the first seconds.
+- If the store reports that the bucket is in another region, the request is resent there.
+- If the store's clock differs from ours, requests are signed with the store's time.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ _ACCOUNTS: Final[Mapping[str, Callable[[BucketUrl, Mapping[str, str], str], Clou
     "gs": GcsAccount,
     "az": AzureAccount,
 }
-#: The files of the credentials are looked at, and refused credentials are searched again, at most this often.
-_LOOK_S: Final = 2.0
+#: The minimum interval between checks of the credential files, and between reloads of rejected credentials.
+_RECHECK_S: Final = 2.0
 _SKEW_S: Final = 60.0
-#: Denials are transient for this long, and again after a pause without any.
+#: Denials count as transient for _DENIED_S. This period starts over after _DENIED_PAUSE_S without a denial.
 _DENIED_S: Final = 10.0
 _DENIED_PAUSE_S: Final = 60.0
-_CORRECTIONS: Final = 3  # of one request: its region, its time and its credentials
+_CORRECTIONS: Final = 3  # a request may be resent to correct its region, its time and its credentials
 _KEYS_BYTES_MAX: Final = 64 << 10
 _ENVIRONMENT: Final = "the environment"
 _REGION: Final = re.compile(r"[\w-]{1,64}", re.ASCII)
@@ -66,8 +66,10 @@ _log = get_logger(__name__)
 
 
 class BucketConnection:
-    """Sends requests to a bucket. Thread-safe. Methods block, and raise ObjectStoreError. `keys` or an AWS `profile` replace
-    the credentials of this process. `clock`: monotonic seconds."""
+    """Sends requests to a bucket. Thread-safe. Methods block, and raise ObjectStoreError.
+
+    `keys` or an AWS `profile` override the credentials of this process. `clock` returns monotonic seconds.
+    """
 
     def __init__(
         self, bucket: BucketUrl, *, keys: Keys = (), profile: str = "", clock: Callable[[], float] = time.monotonic
@@ -80,38 +82,38 @@ class BucketConnection:
         self._profile = profile
         self._clock = clock
         self._http = Http()
-        self._lock = threading.Lock()  # for the credentials
+        self._lock = threading.Lock()  # guards the credentials
         self._account: CloudAccount | None = None
-        self._last: tuple[CloudAccount, Secret] | None = None
+        self._last_login: tuple[CloudAccount, Secret] | None = None
         self._stamps: object = None
-        self._place = ""  # where the account's variables are from
-        self._former: tuple[str, CloudAccount] | None = None  # the place and the account that a changed file has replaced
-        self._looked_s = self._searched_s = -math.inf
+        self._key_source = ""  # where the account's variables are from
+        self._fallback: tuple[str, CloudAccount] | None = None  # the key source and account in use before a file changed
+        self._checked_s = self._searched_s = -math.inf
         self._first_denied_s = self._last_denied_s = -math.inf
         self._ahead_s = 0.0
 
     def account(self) -> CloudAccount:
         """The current account, which may have no credentials."""
         with self._lock:
-            return self._present_account()
+            return self._current_account()
 
     def login(self) -> tuple[CloudAccount, Secret]:
-        """The present credentials. While one thread renews them, the others go on with the old ones."""
-        if self._last is not None and self._lock.locked():
-            return self._last
+        """Return the current account and credentials. While one thread renews them, other threads get the old ones."""
+        if self._last_login is not None and self._lock.locked():
+            return self._last_login
         with self._lock:
             return self._login()
 
     def signer(self) -> Signer:
-        """A signer for keys below the prefix. The credentials of a role are valid for at least ten more minutes."""
+        """Return a signer for keys below the prefix. A role's credentials stay valid for at least ten more minutes."""
         account, secret = self.login()
         return replace(account.signer(secret), folder=f"{account.base}/{quote(self.bucket.prefix)}", ahead_s=self._ahead_s)
 
     def ask(
-        self, request: BucketRequest, doing: str, missing: str | None = None, expected: Collection[int] = ()
+        self, request: BucketRequest, action: str, missing: str | None = None, expected: Collection[int] = ()
     ) -> HttpResponse:
         """Send a request, with retries."""
-        return self.retried(lambda: self.send(request, doing, missing, expected))
+        return self.retried(lambda: self.send(request, action, missing, expected))
 
     def retried(self, call: Callable[[], T]) -> T:
         return faults.retried(call, lambda: self._has_answered)
@@ -119,54 +121,66 @@ class BucketConnection:
     def send(
         self,
         request: BucketRequest,
-        doing: str,
+        action: str,
         missing: str | None = None,
         expected: Collection[int] = (),
-        most: int = ANSWER_BYTES_MAX,
+        max_bytes: int = ANSWER_BYTES_MAX,
     ) -> HttpResponse:
-        """Send a request once, and return a success or an answer with an `expected` status. `doing` completes "cannot ...".
-        `missing`: the name for ObjectMissing."""
+        """Send a request without retries. Return the response if it is a success or has an `expected` status.
+
+        `action` follows "cannot " in error messages. `missing` is the name to report in ObjectMissing.
+        """
         if request.method in ("PUT", "POST"):
             request = request._replace(headers={**request.headers, "content-length": str(sum(map(len, request.body)))})
         target = (f"/{quote(request.key)}" if request.key else "") + (f"?{query_of(request.query)}" if request.query else "")
         for _ in range(1 + _CORRECTIONS):
-            ahead_s, (account, secret) = self._ahead_s, self.login()
+            ahead_s = self._ahead_s
+            account, secret = self.login()
             url, headers = account.authorize(request, account.base + target, secret, time.time() + ahead_s)
-            send = partial(self._exchange, request, url, doing, headers, most)
+            send = partial(self._exchange, request, url, action, headers, max_bytes)
             is_upload = request.method == "PUT" and request.key and self.bucket.scheme == "s3" and not request.is_copy
-            answer = self.md5.upload(send, request.body) if is_upload else send({})
-            faults.require_store(answer, request.method, doing, is_for_object=bool(request.key) and not request.is_copy)
+            response = self.md5.upload(send, request.body) if is_upload else send({})
+            faults.require_store(response, request.method, action, is_for_object=bool(request.key) and not request.is_copy)
             self._has_answered = True
-            self._note_time(answer)
-            if answer.status < 300 or answer.status == 404:
+            self._note_time(response)
+            if response.status < 300 or response.status == 404:
                 self.note_accepted(account)
                 break
-            if self._ahead_s == ahead_s and not self._corrected(answer, account, secret):
+            if self._ahead_s == ahead_s and not self._try_correction(response, account, secret):
                 break
-        if answer.status < 300 or answer.status in expected:
-            return answer
-        error = faults.refusal(answer, doing, missing, is_secret="sas_token" in secret)
+        if response.status < 300 or response.status in expected:
+            return response
+        error = faults.refusal(response, action, missing, is_secret="sas_token" in secret)
         if isinstance(error, KeysRefused) and not self._profile:
-            error = KeysRefused(f"{str(error).rstrip('.')}. {_advice(self._place, self.bucket)}")
-        error.transient |= self.was_accepted and isinstance(error, ObjectDenied) and self._may_pass(error)
+            error = KeysRefused(f"{str(error).rstrip('.')}. {_advice(self._key_source, self.bucket)}")
+        error.transient |= self.was_accepted and isinstance(error, ObjectDenied) and self._may_be_transient(error)
         raise error
 
     def note_accepted(self, account: CloudAccount) -> None:
-        """Record that the store has accepted an account. Former keys must not return after that: they may have more rights."""
+        """Record that the store has accepted an account, and discard the fallback keys, which may have more permissions."""
         self.was_accepted = True
         if account is self._account:
-            self._former = None
+            self._fallback = None
 
     def close(self) -> None:
         self._http.close()
 
     def _exchange(
-        self, request: BucketRequest, url: str, doing: str, signed: Mapping[str, str], most: int, unsigned: Mapping[str, str]
+        self,
+        request: BucketRequest,
+        url: str,
+        action: str,
+        signed: Mapping[str, str],
+        max_bytes: int,
+        unsigned: Mapping[str, str],
     ) -> HttpResponse:
-        return self._http.send(request.method, url, doing, {**signed, **unsigned}, request.body, most)
+        return self._http.send(request.method, url, action, {**signed, **unsigned}, request.body, max_bytes)
 
-    def _may_pass(self, error: ObjectDenied) -> bool:
-        """Whether a denial may be temporary. Commands do not wait for a permission: they are probing, or can tell a user."""
+    def _may_be_transient(self, error: ObjectDenied) -> bool:
+        """Return whether a denial may be temporary.
+
+        Commands do not wait for a permission to take effect, because they are either probing or can report the error to a user.
+        """
         if isinstance(error, KeysRefused):
             return True
         if not caller_retries.get():
@@ -177,25 +191,26 @@ class BucketConnection:
         self._last_denied_s = now_s
         return now_s - self._first_denied_s < _DENIED_S
 
-    def _present_account(self) -> CloudAccount:
+    def _current_account(self) -> CloudAccount:
         if self._account is None:
-            (self._stamps, self._place, self._account), self._former = self._search(), None
-        elif self._clock() >= self._looked_s + _LOOK_S:
-            self._looked_s = self._clock()
-            if self._stamps != self._present_stamps(self._account):
+            self._stamps, self._key_source, self._account = self._search()
+            self._fallback = None
+        elif self._clock() >= self._checked_s + _RECHECK_S:
+            self._checked_s = self._clock()
+            if self._stamps != self._current_stamps(self._account):
                 self._search_again(working=self._account)
         return self._account
 
     def _login(self) -> tuple[CloudAccount, Secret]:
-        account = self._present_account()
+        account = self._current_account()
         try:
             secret = self._secret_of(account)
         except NoCredentials as error:
             error.transient = self.was_accepted
             self._search_again()
             raise
-        self._last = account, secret
-        return self._last
+        self._last_login = account, secret
+        return self._last_login
 
     def _secret_of(self, account: CloudAccount) -> Secret:
         secret = account.secret()
@@ -203,13 +218,12 @@ class BucketConnection:
             raise no_credentials(self.bucket, "a key or token has a character that cannot be sent")
         return secret
 
-    def _corrected(self, answer: HttpResponse, account: CloudAccount, secret: Secret) -> bool:
-        """Whether there is another region or other credentials to try after a refusal."""
-        region = _region_in(answer) if answer.status <= 400 else ""
-        # The answer to HEAD has no code.
-        is_denied = isinstance(error := faults.refusal(answer, "", None), ObjectDenied) or (
-            answer.status == 400 and not answer.body
-        )
+    def _try_correction(self, response: HttpResponse, account: CloudAccount, secret: Secret) -> bool:
+        """Switch to another region or other credentials after a rejection. Return whether there is anything new to try."""
+        region = _region_in(response) if response.status <= 400 else ""
+        error = faults.refusal(response, "", None)
+        # A response to HEAD has no body, and so no error code.
+        is_denied = isinstance(error, ObjectDenied) or (response.status == 400 and not response.body)
         if not region and not is_denied:
             return False
         with self._lock:
@@ -217,82 +231,92 @@ class BucketConnection:
                 self.bucket, self._account = self.bucket._replace(region=region), None
             elif is_denied and self._login()[1] == secret:
                 self._search_again()
-                is_refused = isinstance(error, KeysRefused) or not answer.body
-                if is_refused and self._login()[1] == secret and (former := self._former):
+                is_refused = isinstance(error, KeysRefused) or not response.body
+                if is_refused and self._login()[1] == secret and (fallback := self._fallback):
                     _log.warning(
-                        "the store refuses the new keys, so the old ones are tried; check the new ones", place=self._place
+                        "the store refuses the new keys, so the old ones are tried; check the new ones", place=self._key_source
                     )
-                    (self._place, self._account), self._former = former, None
-            now, present = self._login()
-        return present != secret or (bool(region) and now is not account)
+                    self._key_source, self._account = fallback
+                    self._fallback = None
+            new_account, new_secret = self._login()
+        return new_secret != secret or (bool(region) and new_account is not account)
 
-    def _note_time(self, answer: HttpResponse) -> None:
-        if answer.ahead_s is not None and abs(answer.ahead_s - self._ahead_s) > _SKEW_S:
-            self._ahead_s = answer.ahead_s
-            _log.warning("the store's clock differs from this machine's; signing with the store's", by_s=round(answer.ahead_s))
+    def _note_time(self, response: HttpResponse) -> None:
+        if response.ahead_s is not None and abs(response.ahead_s - self._ahead_s) > _SKEW_S:
+            self._ahead_s = response.ahead_s
+            _log.warning(
+                "the store's clock differs from this machine's; signing with the store's", by_s=round(response.ahead_s)
+            )
 
     def _search(self) -> tuple[object, str, CloudAccount]:
-        """Find credentials: the given keys, or else files of keys, or else the environment. Two places are never mixed."""
-        self._looked_s = self._searched_s = self._clock()
-        start, files = self.bucket.cloud.variables, _files_of_keys(self.bucket)
-        before = _stamps(files)
-        places = {"": dict(self._keys), **{path: _keys_in_file(self.bucket, path) for path in files}, _ENVIRONMENT: os.environ}
-        place = next((place for place, one in places.items() if any(name.startswith(start) for name in one)), _ENVIRONMENT)
-        account = _ACCOUNTS[self.bucket.scheme](self.bucket, places[place], self._profile)
-        return before + _stamps(account.files), place, account  # each stamp is older than the reading of its file
+        """Find credentials, and return the files' stamps, the key source and the account.
 
-    def _present_stamps(self, account: CloudAccount) -> list[object]:
-        return _stamps([*_files_of_keys(self.bucket), *account.files])
+        Explicit keys take priority over key files, and those over the environment. Two sources are never mixed.
+        """
+        self._checked_s = self._searched_s = self._clock()
+        prefix = self.bucket.cloud.variables
+        files = _key_files(self.bucket)
+        stamps = _stamps(files)  # taken before the files are read, so that a concurrent change is noticed later
+        sources = {"": dict(self._keys), **{path: _keys_in_file(self.bucket, path) for path in files}, _ENVIRONMENT: os.environ}
+        candidates = (source for source, variables in sources.items() if any(name.startswith(prefix) for name in variables))
+        source = next(candidates, _ENVIRONMENT)
+        account = _ACCOUNTS[self.bucket.scheme](self.bucket, sources[source], self._profile)
+        return stamps + _stamps(account.files), source, account
+
+    def _current_stamps(self, account: CloudAccount) -> list[object]:
+        return _stamps([*_key_files(self.bucket), *account.files])
 
     def _search_again(self, working: CloudAccount | None = None) -> None:
-        """Look for new credentials, and keep the old ones if there are none. `working`: the account, unless it has failed."""
-        is_changed = self._account is not None and self._stamps != self._present_stamps(self._account)
-        if is_changed or self._clock() >= self._searched_s + _LOOK_S:
+        """Reload the credentials, and keep the old ones if none are found. `working` is the current account, or None if it has
+        failed.
+        """
+        is_changed = self._account is not None and self._stamps != self._current_stamps(self._account)
+        if is_changed or self._clock() >= self._searched_s + _RECHECK_S:
             with contextlib.suppress(ObjectStoreError):
-                stamps, place, account = self._search()
-                # A half-written file must not select a role, or the keys that the environment had at the start.
-                is_incomplete = os.path.exists(self._place) if place == _ENVIRONMENT else not account.has_keys
+                stamps, source, account = self._search()
+                # A half-written file must not cause a switch to a role, or to stale keys from the environment.
+                is_incomplete = os.path.exists(self._key_source) if source == _ENVIRONMENT else not account.has_keys
                 if working is not None and working.has_keys and is_incomplete:
                     self._stamps = stamps
                     return
                 self._secret_of(account)
-                former = self._former if working is None else (self._place, working)
-                self._stamps, self._place, self._account, self._former = stamps, place, account, former
+                fallback = self._fallback if working is None else (self._key_source, working)
+                self._stamps, self._key_source, self._account, self._fallback = stamps, source, account, fallback
 
 
-def _region_in(answer: HttpResponse) -> str:
-    named = _NAMED_REGION.search(answer.body)
-    region = answer.headers.get("x-amz-bucket-region") or (named[1].decode() if named else "")
+def _region_in(response: HttpResponse) -> str:
+    match = _NAMED_REGION.search(response.body)
+    region = response.headers.get("x-amz-bucket-region") or (match[1].decode() if match else "")
     return region if _REGION.fullmatch(region) else ""
 
 
 def _stamps(files: Sequence[str]) -> list[object]:
     def stamp(path: str) -> object:
         try:
-            found = os.stat(path)
+            info = os.stat(path)
         except OSError:
             return None
-        return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns  # the last: for a chmod
+        return info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns  # ctime detects a chmod
 
     return [stamp(path) for path in files]
 
 
-def _files_of_keys(bucket: BucketUrl) -> list[str]:
-    """The files of keys, by priority."""
-    return [*filter(None, (os.environ.get(KEYS_VARIABLE), *_files_of_bucket(bucket), os.environ.get(CREDENTIALS_VARIABLE)))]
+def _key_files(bucket: BucketUrl) -> list[str]:
+    """Return the paths of the key files, highest priority first."""
+    return [*filter(None, (os.environ.get(KEYS_VARIABLE), *_default_key_files(bucket), os.environ.get(CREDENTIALS_VARIABLE)))]
 
 
-def _files_of_bucket(bucket: BucketUrl) -> list[str]:
-    """The files of keys that need no setting, so that they also work for a process that is running."""
+def _default_key_files(bucket: BucketUrl) -> list[str]:
+    """Return the bucket's default key files. They need no configuration, so a running process can pick them up."""
     return [f"{os.path.expanduser(folder)}/{bucket.bucket}.env" for folder in KEYS_FOLDERS]
 
 
-def _advice(place: str, bucket: BucketUrl) -> str:
-    files = _files_of_bucket(bucket)
-    if not place:
+def _advice(source: str, bucket: BucketUrl) -> str:
+    files = _default_key_files(bucket)
+    if not source:
         return "If the keys have changed, give the new ones"
-    if place != _ENVIRONMENT:
-        return f"The keys are from {place}. If they have changed, replace them there; running processes read it again"
+    if source != _ENVIRONMENT:
+        return f"The keys are from {source}. If they have changed, replace them there; running processes read it again"
     return (
         f"If the keys have changed, put the new ones into {files[-1]} or {files[-2]}, as NAME=VALUE; running processes use "
         "such a file if they may read it"

@@ -1,4 +1,4 @@
-"""Decides what a store's refusal means, and repeats calls after passing faults. The tables have the codes of all clouds."""
+"""Classifies a store's error responses, and retries after transient errors. The tables cover the error codes of all clouds."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _TRANSIENT: Final = DAMAGED | frozenset(
     | {"Throttling", "ThrottlingException", "TooManyRequests"}
 )
 _ADVICE: Final = {_SKEWED: "set this machine's clock right", "407": "the proxy wants a login; check HTTP_PROXY and NO_PROXY"}
-_NEEDS_TLS: Final = "the server expects TLS; write https://"  # MinIO and nginx say so, in words of their own
+_NEEDS_TLS: Final = "the server expects TLS; write https://"  # MinIO and nginx each word this error differently
 _CODE: Final = re.compile(rb"<Code>([\w.:]{1,64})</Code>")
 _MESSAGE: Final = re.compile(rb"<Message>([ -;=-~]{1,200})")
 _PAGE: Final = re.compile(rb"\s*<.*>\s*", re.DOTALL)
@@ -47,47 +47,54 @@ _PAGE_BYTES_MAX: Final = 1 << 20
 
 _RETRY: Final = RetryPolicy(0.2, 4.0, jitter=0.25, deadline_s=45.0)
 _RETRIES: Final = 6  # about ten seconds
-_RETRIES_OF_UNKNOWN: Final = 1
+_RETRIES_IF_NEVER_REACHED: Final = 1
 
 
-def code_of(answer: HttpResponse) -> str:
-    """The store's name for the error, or else the status."""
-    found = _CODE.search(answer.body)
-    return found[1].decode() if found else answer.headers.get("x-ms-error-code", "")[:64] or str(answer.status)
+def code_of(response: HttpResponse) -> str:
+    """Return the store's error code, or the HTTP status if there is none."""
+    match = _CODE.search(response.body)
+    return match[1].decode() if match else response.headers.get("x-ms-error-code", "")[:64] or str(response.status)
 
 
 def is_page(body: Buffer) -> bool:
-    """Whether this looks like HTML or XML. No block does, because its object ends with a binary footer."""
+    """Return whether a body looks like HTML or XML. A block never does, because its object ends with a binary footer."""
     return len(body) <= _PAGE_BYTES_MAX and _PAGE.fullmatch(body) is not None and 0 not in body[-16:]
 
 
-def require_store(answer: HttpResponse, method: str, doing: str, *, is_for_object: bool) -> None:
-    """Raise Unreachable if a proxy has answered in the store's place. Its 200 would lose a write, and its 404 would deny an
-    object that exists. A store names its errors, except to HEAD."""
-    if answer.status == 200 and is_for_object and not (method == "GET" and "etag" in answer.headers):
-        is_foreign = is_page(answer.body) if method == "GET" else method != "POST" and bool(answer.body)
+def require_store(response: HttpResponse, method: str, action: str, *, is_for_object: bool) -> None:
+    """Raise Unreachable if the response comes from a proxy instead of the store.
+
+    Trusting a proxy's 200 would lose a write, and trusting its 404 would report an existing object as missing. A real store
+    sends an error code with every error, except in response to HEAD.
+    """
+    if response.status == 200 and is_for_object and not (method == "GET" and "etag" in response.headers):
+        is_from_proxy = is_page(response.body) if method == "GET" else method != "POST" and bool(response.body)
     else:
-        is_likely = answer.status in (302, 404, 407) or (answer.status == 403 and bool(answer.body))
-        is_foreign = is_likely and method != "HEAD" and code_of(answer).isdecimal()
-    if is_foreign:
-        advice = _ADVICE.get(code_of(answer), "check the endpoint, and any proxy before it")
-        why = f"the answer ({code_of(answer)}) is not that of a working store; {advice}"
-        raise Unreachable(f"cannot {doing}: {why}", transient=True)
+        is_suspicious = response.status in (302, 404, 407) or (response.status == 403 and bool(response.body))
+        is_from_proxy = is_suspicious and method != "HEAD" and code_of(response).isdecimal()
+    if is_from_proxy:
+        advice = _ADVICE.get(code_of(response), "check the endpoint, and any proxy before it")
+        reason = f"the answer ({code_of(response)}) is not that of a working store; {advice}"
+        raise Unreachable(f"cannot {action}: {reason}", transient=True)
 
 
-def refusal(answer: HttpResponse, doing: str, key: str | None, *, is_secret: bool = False) -> ObjectStoreError:
-    """The error for an answer. `key`: of the object that may be missing. `is_secret`: the URL is, which the store's message may
-    repeat."""
-    code, status = code_of(answer), answer.status
+def refusal(response: HttpResponse, action: str, key: str | None, *, is_secret: bool = False) -> ObjectStoreError:
+    """Convert an error response to an exception.
+
+    `key` is the name to report if the object is missing. Set `is_secret` if the URL is secret: the store's message is then
+    omitted, because it may quote the URL.
+    """
+    code, status = code_of(response), response.status
     if code in _NO_BUCKET:
-        return ObjectStoreError(f"cannot {doing}: there is no such bucket", transient=False)
+        return ObjectStoreError(f"cannot {action}: there is no such bucket", transient=False)
     if key is not None and code in MISSING:
         return ObjectMissing(key)
     if code in ARCHIVED:
         return ObjectArchived(key or "the object")
-    message = None if is_secret else _MESSAGE.search(answer.body)
-    text = f"cannot {doing}: {code} {message[1].decode() if message else ''}".rstrip()
-    if advice := _NEEDS_TLS if code == "400" and b"HTTPS" in bytes(answer.body) else _ADVICE.get(code):
+    message = None if is_secret else _MESSAGE.search(response.body)
+    text = f"cannot {action}: {code} {message[1].decode() if message else ''}".rstrip()
+    advice = _NEEDS_TLS if code == "400" and b"HTTPS" in bytes(response.body) else _ADVICE.get(code)
+    if advice:
         text += f" ({advice})"
     if code in _TRANSIENT:
         return ObjectStoreError(text, transient=True)
@@ -100,16 +107,18 @@ def refusal(answer: HttpResponse, doing: str, key: str | None, *, is_secret: boo
     return ObjectStoreError(text, transient=(status >= 500 and status != 501) or status in (408, 429, 499))
 
 
-def retried(call: Callable[[], T], is_known: Callable[[], bool], sleep: Callable[[float], None] = time.sleep) -> T:
-    """Repeat a call after a few passing faults, unless the caller does that (`object_store.once`). `is_known`: whether the
-    server has ever answered. If not, and it is unreachable, its address is probably wrong, and the user should hear it
-    soon."""
+def retried(call: Callable[[], T], has_answered: Callable[[], bool], sleep: Callable[[float], None] = time.sleep) -> T:
+    """Run `call`, retrying a few times after transient errors, unless the caller does its own retries (`object_store.once`).
+
+    `has_answered` returns whether the server has ever answered. An unreachable server that never has is retried only once,
+    because its address is probably wrong and the user should find out quickly.
+    """
     backoff = Backoff(_RETRY)
     while True:
         try:
             return call()
         except ObjectStoreError as error:
-            most = _RETRIES_OF_UNKNOWN if isinstance(error, Unreachable) and not is_known() else _RETRIES
-            if not error.transient or caller_retries.get() or backoff.retries >= most or backoff.is_exhausted:
+            max_retries = _RETRIES_IF_NEVER_REACHED if isinstance(error, Unreachable) and not has_answered() else _RETRIES
+            if not error.transient or caller_retries.get() or backoff.retries >= max_retries or backoff.is_exhausted:
                 raise
         sleep(backoff.next())

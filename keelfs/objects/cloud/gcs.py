@@ -23,7 +23,7 @@ from keelfs.objects.object_store import ObjectStoreError
 _SCOPES: Final = ("https://www.googleapis.com/auth/cloud-platform",)
 _TOKEN_URIS: Final = ("https://oauth2.googleapis.com/token", "https://accounts.google.com/o/oauth2/token")
 _KEY_FIELDS: Final = ("client_email", "private_key", "private_key_id", "project_id")
-_OF_GCLOUD: Final = "~/.config/gcloud/application_default_credentials.json"
+_GCLOUD_CREDENTIALS: Final = "~/.config/gcloud/application_default_credentials.json"
 
 
 class GcsAccount:
@@ -33,25 +33,25 @@ class GcsAccount:
         self._bucket = bucket
         self._key = variables.get("GOOGLE_SERVICE_ACCOUNT_KEY")
         self.has_keys = bool(self._key)
-        self._found: Any = None
+        self._credentials: Any = None
         self._project = bucket.owner
         self._endpoint = canonical(bucket.endpoint or "https://storage.googleapis.com")
         self.base = f"{self._endpoint}/{bucket.bucket}"
-        self.files = (os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or os.path.expanduser(_OF_GCLOUD),)
+        self.files = (os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or os.path.expanduser(_GCLOUD_CREDENTIALS),)
         require_tls(self.base)
 
     def secret(self) -> Secret:
-        if self._found is None or not self._found.valid:
-            with self._google():
+        if self._credentials is None or not self._credentials.valid:
+            with self._translate_errors():
                 from google.auth.transport.requests import Request as Transport
 
                 no_proxy.apply_to_libraries()
-                self._found = self._found or self._search()
-                self._found.refresh(partial(Transport(), timeout=STALL_S))
-        return {"token": self._found.token}
+                self._credentials = self._credentials or self._search()
+                self._credentials.refresh(partial(Transport(), timeout=STALL_S))
+        return {"token": self._credentials.token}
 
     def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
-        # Without gzip, the store would unpack an object with that Content-Encoding, and ignore ranges.
+        # Unless we accept gzip, the store decompresses objects that have this Content-Encoding, and ignores ranges.
         headers = {**request.headers, "authorization": f"Bearer {secret['token']}", "accept-encoding": "gzip"}
         if not request.key or request.method == "POST" or request.is_copy:
             del headers["accept-encoding"]  # the answer is not an object
@@ -68,15 +68,17 @@ class GcsAccount:
     def signer(self, secret: Secret) -> Signer:
         from google.oauth2 import service_account
 
-        found: Any = self._found
-        if not isinstance(self._found, service_account.Credentials):
+        credentials: Any = self._credentials
+        if not isinstance(self._credentials, service_account.Credentials):
             raise ObjectStoreError(
                 "Google Cloud Storage needs the key of a service account to sign URLs: any other identity would have to "
                 "ask Google for each signature. Set GOOGLE_APPLICATION_CREDENTIALS to such a key, or use --data-access direct",
                 transient=False,
             )
-        scope, identity = "auto/storage/goog4_request", found.signer_email
-        return Signer("GOOG4-RSA-SHA256", "X-Goog-", identity, scope, lambda _, text: found.sign_bytes(text), is_slow=True)
+        scope, identity = "auto/storage/goog4_request", credentials.signer_email
+        return Signer(
+            "GOOG4-RSA-SHA256", "X-Goog-", identity, scope, lambda _, text: credentials.sign_bytes(text), is_slow=True
+        )
 
     def creation(self) -> tuple[BucketRequest, BucketRequest]:
         project = {"x-goog-project-id": self._project} if self._project else {}
@@ -87,31 +89,33 @@ class GcsAccount:
         from google.oauth2 import service_account
 
         quiet_library("google.auth", keep_errors=True)
-        if self._key:  # it may come from a tenant. The other kinds of credentials can read files and run programs
+        if self._key:
+            # The key may come from a tenant, so accept only a service account. Other credential types can read files and run
+            # programs.
             load: Any = service_account.Credentials.from_service_account_info
-            found = load(self._confined(json.loads(self._key)), scopes=_SCOPES)
-            project = found.project_id
+            credentials = load(self._sanitize_key(json.loads(self._key)), scopes=_SCOPES)
+            project = credentials.project_id
         else:
-            found, project = google.auth.default(_SCOPES)
+            credentials, project = google.auth.default(_SCOPES)
         self._project = self._project or project or ""
-        return found
+        return credentials
 
-    def _confined(self, key: Any) -> dict[str, Any]:
-        """Return the fields of a key that name no server, and its `token_uri` if that is Google's or the store's own."""
+    def _sanitize_key(self, key: Any) -> dict[str, Any]:
+        """Drop the key's fields that could name another server. Its `token_uri` must be Google's or the store's own."""
         if (uri := key.get("token_uri")) not in (*_TOKEN_URIS, f"{self._endpoint}/token"):
             raise no_credentials(self._bucket, f"the key's token_uri must be {_TOKEN_URIS[0]}")
         return {name: value for name, value in key.items() if name in _KEY_FIELDS} | {"token_uri": uri}
 
     @contextlib.contextmanager
-    def _google(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             from google.auth.exceptions import GoogleAuthError
         except ImportError as error:
-            why = extras.missing("gcs", error)
-            raise ObjectStoreError(str(why), transient=False, exit_code=why.exit_code) from None
+            missing_extra = extras.missing("gcs", error)
+            raise ObjectStoreError(str(missing_extra), transient=False, exit_code=missing_extra.exit_code) from None
         try:
             yield
-        except (ValueError, TypeError, AttributeError):  # their texts may quote the key
+        except (ValueError, TypeError, AttributeError):  # their messages may quote the key
             raise no_credentials(self._bucket, "the key is not that of a service account, in JSON") from None
         except (GoogleAuthError, OSError) as error:
             raise no_credentials(self._bucket, error.args[0] if isinstance(error, GoogleAuthError) else error) from None

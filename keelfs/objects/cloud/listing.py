@@ -18,16 +18,16 @@ _PAGE_BYTES_MAX: Final = 64 << 20
 
 
 class ListedObject(NamedTuple):
-    key: str  # in the bucket
+    key: str  # includes the URL's prefix
     size: int
-    modified_s: float  # 0 if the store does not tell it
+    modified_s: float  # 0 if the store does not report it
     etag: str
     storage_class: str
 
 
 class _Page(NamedTuple):
     objects: list[ListedObject]
-    following: str | None  # None at the end; empty if the store has cut off the listing without a position
+    next_position: str | None  # None at the end; empty if the store has cut off the listing without a position
 
 
 class _Dialect(NamedTuple):
@@ -37,78 +37,84 @@ class _Dialect(NamedTuple):
     parse: Callable[[ElementTree.Element], _Page]
 
 
-def pages(connection: BucketConnection, prefix: str, doing: str, after: str = "") -> Iterator[list[ListedObject]]:
-    """The objects whose keys start with `prefix`, in key order. Raises ObjectStoreError instead of ending early.
-    The store may leave out the keys up to `after`; Azure does not."""
+def pages(connection: BucketConnection, prefix: str, action: str, after: str = "") -> Iterator[list[ListedObject]]:
+    """Yield pages of the objects whose keys start with `prefix`, in key order.
+
+    `after` is a hint that keys up to it may be skipped; Azure ignores it. Raises ObjectStoreError if the listing is incomplete.
+    """
     dialect, position = _DIALECTS[connection.bucket.scheme], ""
     start = {"start-after": after} if after and dialect is _S3 else {}
 
     def page() -> _Page:
         query = dialect.query | {"prefix": prefix} | ({dialect.position: position} if position else start)
-        answer = connection.send(BucketRequest("GET", query=query), doing, most=_PAGE_BYTES_MAX)
+        response = connection.send(BucketRequest("GET", query=query), action, max_bytes=_PAGE_BYTES_MAX)
         try:
-            return dialect.parse(document(answer, dialect.root, doing))
+            return dialect.parse(document(response, dialect.root, action))
         except ValueError as error:
-            raise ObjectStoreError(f"cannot {doing}: the answer is damaged", transient=True) from error
+            raise ObjectStoreError(f"cannot {action}: the answer is damaged", transient=True) from error
 
     while True:
-        objects, following = connection.retried(page)
+        objects, next_position = connection.retried(page)
         yield objects
-        if following is None:
+        if next_position is None:
             return
-        if following in ("", position):
+        if next_position in ("", position):
             raise ObjectStoreError("the store cut off a listing and gave no position to continue from", transient=False)
-        position = following
+        position = next_position
 
 
-def document(answer: HttpResponse, root: str, doing: str, key: str | None = None) -> ElementTree.Element:
-    """The XML of an answer, without its namespaces. Raises ObjectStoreError: S3 can report an error with the status 200."""
+def document(response: HttpResponse, root: str, action: str, key: str | None = None) -> ElementTree.Element:
+    """Parse a response's XML and strip its namespaces.
+
+    Raises ObjectStoreError if the root element is not `root`. S3 can send an error document with status 200.
+    """
     try:
-        found = ElementTree.fromstring(bytes(answer.body).lstrip())
+        tree = ElementTree.fromstring(bytes(response.body).lstrip())
     except (ElementTree.ParseError, ValueError, LookupError) as error:
-        raise ObjectStoreError(f"cannot {doing}: the answer is damaged, or not that of a store", transient=True) from error
-    for element in found.iter():
+        raise ObjectStoreError(f"cannot {action}: the answer is damaged, or not that of a store", transient=True) from error
+    for element in tree.iter():
         element.tag = element.tag.rpartition("}")[2]
-    if found.tag == "Error":
-        raise faults.refusal(answer, doing, key)
-    if found.tag != root:
-        raise ObjectStoreError(f"cannot {doing}: the answer is not that of a store; check the endpoint", transient=False)
-    return found
+    if tree.tag == "Error":
+        raise faults.refusal(response, action, key)
+    if tree.tag != root:
+        raise ObjectStoreError(f"cannot {action}: the answer is not that of a store; check the endpoint", transient=False)
+    return tree
 
 
-def _of_s3(root: ElementTree.Element) -> _Page:
+def _parse_s3_page(root: ElementTree.Element) -> _Page:
     decode: Callable[[str], str] = unquote_plus if root.findtext("EncodingType") == "url" else str
     objects = [
         ListedObject(
-            decode(one.findtext("Key", "")),
-            int(one.findtext("Size", "")),
-            datetime.fromisoformat(one.findtext("LastModified", "1970-01-01T00:00Z")).timestamp(),
-            one.findtext("ETag", ""),
-            one.findtext("StorageClass", "STANDARD"),
+            decode(element.findtext("Key", "")),
+            int(element.findtext("Size", "")),
+            datetime.fromisoformat(element.findtext("LastModified", "1970-01-01T00:00Z")).timestamp(),
+            element.findtext("ETag", ""),
+            element.findtext("StorageClass", "STANDARD"),
         )
-        for one in root.iterfind("Contents")
+        for element in root.iterfind("Contents")
     ]
-    is_cut = root.findtext("IsTruncated", "false").lower() != "false"
-    return _Page(objects, root.findtext("NextContinuationToken", "") if is_cut else None)
+    is_truncated = root.findtext("IsTruncated", "false").lower() != "false"
+    return _Page(objects, root.findtext("NextContinuationToken", "") if is_truncated else None)
 
 
-def _of_azure(root: ElementTree.Element) -> _Page:
+def _parse_azure_page(root: ElementTree.Element) -> _Page:
     objects = [
         ListedObject(
-            unquote(one.findtext("Name[@Encoded='true']", "")) or one.findtext("Name", ""),
-            int(one.findtext("Properties/Content-Length", "")),
-            date_of(one.findtext("Properties/Last-Modified", "")),
-            one.findtext("Properties/Etag", ""),
-            one.findtext("Properties/AccessTier", "Hot"),
+            unquote(blob.findtext("Name[@Encoded='true']", "")) or blob.findtext("Name", ""),
+            int(blob.findtext("Properties/Content-Length", "")),
+            date_of(blob.findtext("Properties/Last-Modified", "")),
+            blob.findtext("Properties/Etag", ""),
+            blob.findtext("Properties/AccessTier", "Hot"),
         )
-        for one in root.iterfind("Blobs/Blob")
-        if one.findtext("Properties/ResourceType") != "directory"  # of an account with a hierarchical namespace
+        for blob in root.iterfind("Blobs/Blob")
+        # Accounts with a hierarchical namespace list directories.
+        if blob.findtext("Properties/ResourceType") != "directory"
     ]
     return _Page(objects, root.findtext("NextMarker") or None)
 
 
-_S3: Final = _Dialect({"list-type": "2", "encoding-type": "url"}, "continuation-token", "ListBucketResult", _of_s3)
+_S3: Final = _Dialect({"list-type": "2", "encoding-type": "url"}, "continuation-token", "ListBucketResult", _parse_s3_page)
 _AZURE: Final = _Dialect(
-    {"restype": "container", "comp": "list", "maxresults": "1000"}, "marker", "EnumerationResults", _of_azure
+    {"restype": "container", "comp": "list", "maxresults": "1000"}, "marker", "EnumerationResults", _parse_azure_page
 )
 _DIALECTS: Final = {"s3": _S3, "gs": _S3, "az": _AZURE}

@@ -25,72 +25,78 @@ from keelfs.objects.object_store import ObjectArchived, ObjectMissing
 
 T = TypeVar("T")
 
-#: After so many failures in a row, only one request in _TRIAL tries obstore, until one of those succeeds.
+#: After this many consecutive failures, only one request in _PROBE_INTERVAL tries obstore, until one succeeds.
 _FAILURES_MAX: Final = 3
-_TRIAL: Final = 32
+_PROBE_INTERVAL: Final = 32
 _FORKED_WITHOUT_EXEC: Final = 0x40  # among the flags in proc_pid_stat(5)
 _MISSING: Final = re.compile(f"<Code>({'|'.join(faults.MISSING)})</Code>")
 _ARCHIVED: Final = re.compile(f"<Code>({'|'.join(faults.ARCHIVED)})</Code>")
-_NOWHERE: Final = "http://127.0.0.1:0"  # redirects to other hosts end here. A search domain could resolve a name
+# An unreachable proxy, which blocks redirects to other hosts. It is an IP address because a DNS search domain could make an
+# invalid name resolve.
+_NOWHERE: Final = "http://127.0.0.1:0"
 _QUERY: Final = re.compile(r"\?\S*")
 
 _log = get_logger(__name__)
 
 
 def _may_be_inherited() -> bool:
+    """Return whether this process may have been forked without exec, and so have inherited its parent's modules."""
     try:
         return bool(int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6]) & _FORKED_WITHOUT_EXEC)
     except OSError:
         return True
 
 
-#: The process in which obstore works. Its threads do not survive a fork, and a call in the child would wait for them for ever.
+#: The PID in which obstore is usable. Its threads do not survive a fork, so a call in the child would hang.
 _PROCESS: Final = None if "obstore" in sys.modules and _may_be_inherited() else os.getpid()
 
-import obstore.store  # noqa: E402 - after the look at sys.modules
+import obstore.store  # noqa: E402 - must follow the check of sys.modules
 
 
-class Got(NamedTuple):
+class GetResult(NamedTuple):
     data: memoryview
     meta: Mapping[str, Any]  # obstore's ObjectMeta
     attributes: Mapping[str, str]
 
 
 class Native:
-    """Requests through obstore. Thread-safe. None or False: the caller must make the request. Keys include the URL's prefix."""
+    """Sends requests through obstore. Thread-safe. Keys include the URL's prefix.
+
+    If a method returns None or False, the caller must send the request through its BucketConnection instead.
+    """
 
     def __init__(self, connection: BucketConnection) -> None:
         self._connection = connection
         self._lock = threading.Lock()
         self._login: object = None
-        self._clients: dict[str, Any] = {}  # by their further settings
+        self._clients: dict[str, Any] = {}  # keyed by their extra settings and headers
         self._misses = {"get": 0, "put": 0, "size": 0, "delete": 0}  # requests since the last success
 
-    def get(self, key: str, name: str, offset: int, length: int | None, **conditions: str) -> Got | None:
-        """Read as ObjectStore.get does. `conditions`: if_match and version. Raises ObjectMissing with `name`."""
+    def get(self, key: str, name: str, offset: int, length: int | None, **conditions: str) -> GetResult | None:
+        """Read like `ObjectStore.get`. `conditions` may be `if_match` and `version`. Raises ObjectMissing with `name`."""
         span = {"suffix": -offset} if offset < 0 else {"offset": offset} if length is None else (offset, offset + length)
         options = {**conditions, "range": span} if offset or length else conditions
 
-        def call(client: Any) -> Got:
+        def call(client: Any) -> GetResult:
             try:
-                answer = client.get(key, options=options)
+                response = client.get(key, options=options)
             except Exception as error:
-                if isinstance(error, FileNotFoundError) and _MISSING.search(str(error)):  # and not the bucket
+                if isinstance(error, FileNotFoundError) and _MISSING.search(str(error)):  # the object, not the bucket
                     raise ObjectMissing(name) from None
                 if _ARCHIVED.search(str(error)):
                     raise ObjectArchived(name) from None
                 raise
-            start, end = answer.range
-            if end - start > http.ANSWER_BYTES_MAX or len(data := memoryview(answer.bytes())) != end - start:
+            start, end = response.range
+            if end - start > http.ANSWER_BYTES_MAX or len(data := memoryview(response.bytes())) != end - start:
                 raise ValueError("the answer has a wrong length")
-            if not answer.meta["e_tag"] and faults.is_page(data):
+            if not response.meta["e_tag"] and faults.is_page(data):
                 raise ValueError("the answer may be that of a proxy")
-            return Got(data[:length], answer.meta, answer.attributes)
+            return GetResult(data[:length], response.meta, response.attributes)
 
-        return self._attempt("get", call) if _is_kept(key) else None
+        return self._attempt("get", call) if _is_key_preserved(key) else None
 
     def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object], storage_class: str = "") -> str | None:
-        """Upload an object and return its ETag, which obstore requires. `settings`: obstore's settings for the checksum."""
+        """Upload an object and return its ETag, which obstore requires. `settings` configures obstore's checksum."""
         bucket, headers = self._connection.bucket, self._connection.bucket.headers_for(storage_class)
         # For Azure, obstore signs only the headers that it has made itself.
         storage_class = headers.pop(bucket.cloud.class_header, "")
@@ -99,15 +105,15 @@ class Native:
         def call(client: Any) -> str:
             return client.put(key, joined(parts), use_multipart=False, attributes=attributes)["e_tag"] or ""
 
-        return self._attempt("put", call, settings, headers) if _is_kept(key) else None
+        return self._attempt("put", call, settings, headers) if _is_key_preserved(key) else None
 
     def size(self, key: str) -> int | None:
-        """The size of an object that should exist: a missing one counts as a failure."""
-        return self._attempt("size", lambda client: int(client.head(key)["size"])) if _is_kept(key) else None
+        """Return the size of an object that is expected to exist. A missing object counts as a failure of obstore."""
+        return self._attempt("size", lambda client: int(client.head(key)["size"])) if _is_key_preserved(key) else None
 
     def delete(self, keys: Sequence[str]) -> bool:
         """Delete objects: in bulk where the cloud can, and else in parallel."""
-        return all(map(_is_kept, keys)) and bool(self._attempt("delete", lambda client: client.delete(keys) is None))
+        return all(map(_is_key_preserved, keys)) and bool(self._attempt("delete", lambda client: client.delete(keys) is None))
 
     def close(self) -> None:
         self._clients = {}
@@ -115,23 +121,24 @@ class Native:
     def _attempt(
         self, kind: str, call: Callable[[Any], T], settings: Mapping[str, object] = {}, headers: Mapping[str, str] = {}
     ) -> T | None:
-        # The first request finds the region, and reports wrong settings without the delay of two attempts.
+        # The first request bypasses obstore: it discovers the region, and reports wrong settings after one attempt instead of
+        # two.
         if os.getpid() != _PROCESS or not self._connection.was_accepted:
             return None
         if self._misses[kind] >= _FAILURES_MAX:
             self._misses[kind] += 1
-            if self._misses[kind] % _TRIAL:
+            if self._misses[kind] % _PROBE_INTERVAL:
                 return None
         try:
             account, secret = self._connection.login()
             result = call(self._client(account, secret, settings, headers))
         except (ObjectMissing, ObjectArchived, KeyboardInterrupt, SystemExit):
             raise
-        except BaseException as error:  # a panic of Rust is not an Exception
+        except BaseException as error:  # a Rust panic is not an Exception
             self._misses[kind] += 1
             if self._misses[kind] == _FAILURES_MAX:
-                why = _QUERY.sub("", str(error).partition("\n")[0].partition("<")[0])[:300]  # without signatures and tokens
-                _log.info("requests through obstore fail; using the slower client until they work", kind=kind, why=why)
+                reason = _QUERY.sub("", str(error).partition("\n")[0].partition("<")[0])[:300]  # without signatures and tokens
+                _log.info("requests through obstore fail; using the slower client until they work", kind=kind, why=reason)
             return None
         self._misses[kind] = 0
         self._connection.note_accepted(account)
@@ -147,8 +154,8 @@ class Native:
             return self._clients[name]
 
 
-def _is_kept(key: str) -> bool:
-    """Whether obstore keeps a key as it is. It drops a slash at either end, and refuses the other odd keys."""
+def _is_key_preserved(key: str) -> bool:
+    """Return whether obstore leaves a key unchanged. It strips leading and trailing slashes, and rejects other unusual keys."""
     return key == key.strip("/")
 
 
@@ -156,7 +163,7 @@ def _new_client(
     bucket: str, account: CloudAccount, secret: Secret, settings: Mapping[str, object], headers: Mapping[str, str]
 ) -> Any:
     kind, config = account.native(secret)
-    # Without a proxy of ours, obstore would read the environment by rules of its own.
+    # Always set a proxy. Otherwise obstore would interpret the proxy variables by its own rules.
     proxy = http.proxy_for(account.base)
     options: dict[str, Any] = {
         **({"proxy_url": proxy} if proxy else {"proxy_url": _NOWHERE, "proxy_excludes": urlsplit(account.base).hostname}),

@@ -1,4 +1,4 @@
-"""Amazon S3 and the stores that imitate it. boto3 finds credentials and endpoints, unless they are given."""
+"""Amazon S3 and compatible stores. boto3 finds the credentials and endpoint unless they are set explicitly."""
 
 from __future__ import annotations
 
@@ -30,27 +30,29 @@ class S3Account:
     def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket
         self._profile = profile
-        self._given: Secret | None = None
-        self._found: Any = None
+        self._explicit_secret: Secret | None = None
+        self._credentials: Any = None
         key, secret = variables.get("AWS_ACCESS_KEY_ID"), variables.get("AWS_SECRET_ACCESS_KEY")
         if key and secret and not profile:
-            self._given = _secret(key, secret, variables.get("AWS_SESSION_TOKEN") or variables.get("AWS_SECURITY_TOKEN"))
-        self.has_keys = self._given is not None
+            self._explicit_secret = _secret(
+                key, secret, variables.get("AWS_SESSION_TOKEN") or variables.get("AWS_SECURITY_TOKEN")
+            )
+        self.has_keys = self._explicit_secret is not None
         self.files = os.path.expanduser(os.environ.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")), aws_config()
         if bucket.endpoint and bucket.path_style:
             self.base, self._region = f"{canonical(bucket.endpoint)}/{bucket.bucket}", bucket.region or _DEFAULT_REGION
         else:
             region = _DEFAULT_REGION if bucket.endpoint else variables.get("AWS_REGION") or variables.get("AWS_DEFAULT_REGION")
-            self.base, self._region = self._resolved(bucket.region or region)
+            self.base, self._region = self._resolve_endpoint(bucket.region or region)
 
     def secret(self) -> Secret:
-        if self._given is not None:
-            return self._given
-        with self._botocore():
-            self._found = self._found or self._session.get_credentials()
-            if self._found is None:
+        if self._explicit_secret is not None:
+            return self._explicit_secret
+        with self._translate_errors():
+            self._credentials = self._credentials or self._session.get_credentials()
+            if self._credentials is None:
                 raise no_credentials(self._bucket, "there are none in the environment, in ~/.aws, or from a role")
-            keys = self._found.get_frozen_credentials()
+            keys = self._credentials.get_frozen_credentials()
         return _secret(keys.access_key, keys.secret_key, keys.token)
 
     def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
@@ -73,25 +75,27 @@ class S3Account:
         return Signer("AWS4-HMAC-SHA256", "X-Amz-", secret["access_key_id"], scope, sign, secret.get("token", ""))
 
     def creation(self) -> tuple[BucketRequest, BucketRequest]:
-        # The default region is refused as a constraint.
+        # S3 rejects the default region as a LocationConstraint.
         return BucketRequest("HEAD"), BucketRequest(
             "PUT", body=location(None if self._region == _DEFAULT_REGION else self._region)
         )
 
     @cached_property
     def _session(self) -> Session:
-        from boto3 import Session  # here: it takes a third of a second
+        from boto3 import Session  # imported lazily, because it takes a third of a second
 
         no_proxy.apply_to_libraries()
         return Session(profile_name=self._profile or None)
 
-    def _resolved(self, region: str | None) -> tuple[str, str]:
-        """The URL of the bucket and its region, from a URL that botocore signs. It knows AWS's rules for both."""
+    def _resolve_endpoint(self, region: str | None) -> tuple[str, str]:
+        """Return the bucket's URL and region. They are taken from a sample URL presigned by botocore, which knows
+        AWS's rules.
+        """
         from botocore.config import Config
 
         style = "path" if self._bucket.path_style else "auto"
         config = Config(region_name=region, s3={"addressing_style": style}, signature_version="s3v4")  # type: ignore[arg-type]
-        with self._botocore():
+        with self._translate_errors():
             keys: Any = {"aws_access_key_id": "-", "aws_secret_access_key": "-"}
             client: Any = self._session.client("s3", endpoint_url=self._bucket.endpoint, config=config, **keys)
             with contextlib.closing(client):
@@ -100,7 +104,7 @@ class S3Account:
         return canonical(sample.partition("/sample?")[0]), scope[-3]
 
     @contextlib.contextmanager
-    def _botocore(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         from botocore.exceptions import BotoCoreError, ClientError, ParamValidationError
 
         try:

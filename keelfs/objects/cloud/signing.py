@@ -29,19 +29,21 @@ class Signer:
     """Signs requests to one store with one set of keys. The names of headers are in lower case."""
 
     algorithm: str
-    brand: str  # starts the names of the parameters
+    brand: str  # the prefix of the query parameters, such as "X-Amz-"
     identity: str
     scope: str  # without the date
-    sign: Callable[[str, bytes], bytes] = field(repr=False)  # the signature for a scope with its date, and a text
+    sign: Callable[[str, bytes], bytes] = field(repr=False)  # (scope with date, string to sign) -> signature
     token: str = field(default="", repr=False)
     is_slow: bool = False  # too slow for an event loop
     folder: str = ""  # the URL that keys are relative to
-    ahead_s: float = 0.0  # the store's clock against ours
+    ahead_s: float = 0.0  # how far the store's clock is ahead of ours
 
     def url(self, method: str, key: str, headers: Mapping[str, str], now_s: float) -> str:
-        """A URL for this request alone."""
-        stamp, url = stamp_of(now_s + self.ahead_s), urlsplit(self.folder)
-        signed, brand = dict(sorted({"host": url.netloc, **headers}.items())), self.brand
+        """Return a presigned URL that is valid only for this method, key and headers."""
+        stamp = stamp_of(now_s + self.ahead_s)
+        url = urlsplit(self.folder)
+        signed = dict(sorted({"host": url.netloc, **headers}.items()))
+        brand = self.brand
         token = f"&{brand}Security-Token={quote(self.token, safe='')}" if self.token else ""
         query = (
             f"{brand}Algorithm={self.algorithm}&{brand}Credential={quote(self._credential(stamp), safe='')}&{brand}Date={stamp}"
@@ -52,7 +54,7 @@ class Signer:
         return f"{self.folder}{path}?{query}&{brand}Signature={signature}"
 
     def authorization(self, method: str, url: str, headers: Mapping[str, str], digest: str, stamp: str) -> str:
-        """The value of that header. `url` is in the canonical form, and `digest` is that of the body."""
+        """Return the value of the Authorization header. `url` must be canonical, and `digest` is the body's SHA-256 in hex."""
         parts = urlsplit(url)
         signed = dict(sorted({"host": parts.netloc, **headers}.items()))
         signature = self._signature(f"{method}\n{parts.path or '/'}\n{parts.query}", signed, digest, stamp)
@@ -62,7 +64,8 @@ class Signer:
         return f"{self.identity}/{stamp[:8]}/{self.scope}"
 
     def _signature(self, target: str, headers: Mapping[str, str], digest: str, stamp: str) -> str:
-        lines, scope = "".join([f"{name}:{value}\n" for name, value in headers.items()]), f"{stamp[:8]}/{self.scope}"
+        lines = "".join([f"{name}:{value}\n" for name, value in headers.items()])
+        scope = f"{stamp[:8]}/{self.scope}"
         request = f"{target}\n{lines}\n{';'.join(headers)}\n{digest}"
         text = f"{self.algorithm}\n{stamp}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}"
         return self.sign(scope, text.encode()).hex()

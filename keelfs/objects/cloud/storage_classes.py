@@ -15,10 +15,10 @@ from keelfs.objects.cloud.account import BucketRequest
 from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.object_store import Availability, ObjectArchived, ObjectState, ObjectStoreError, once
 
-#: For so long S3 keeps a restored copy. A recall must move the object out of its archive within this time.
+#: How long S3 keeps a restored copy. A recall must move the object out of its archive within this time.
 RESTORED_DAYS: Final = 7
 _ANSWER_BYTES_MAX: Final = 64 << 10
-_UNDER_WAY: Final = ("RestoreAlreadyInProgress", "BlobBeingRehydrated")
+_IN_PROGRESS_CODES: Final = ("RestoreAlreadyInProgress", "BlobBeingRehydrated")
 
 
 def state_of(connection: BucketConnection, key: str) -> ObjectState:
@@ -29,7 +29,8 @@ def state_of(connection: BucketConnection, key: str) -> ObjectState:
     restoring = headers.get("x-amz-restore", "")
     if 'ongoing-request="true"' in restoring or "x-ms-archive-status" in headers:
         return ObjectState(name, Availability.RESTORING)
-    if name not in ARCHIVE_CLASSES and "x-amz-archive-status" not in headers:  # the header: Intelligent-Tiering's archives
+    # Intelligent-Tiering's archives set this header.
+    if name not in ARCHIVE_CLASSES and "x-amz-archive-status" not in headers:
         return ObjectState(name, Availability.ONLINE)
     return ObjectState(name, Availability.RESTORED if 'ongoing-request="false"' in restoring else Availability.ARCHIVED)
 
@@ -37,30 +38,34 @@ def state_of(connection: BucketConnection, key: str) -> ObjectState:
 def change_class(connection: BucketConnection, key: str, name: str) -> None:
     """Implement `ObjectClasses.change_class`."""
     name = name or connection.bucket.default_class
-    doing = f"move {key} to the class {name}"
+    action = f"move {key} to the class {name}"
 
     def attempt() -> None:
-        # Each attempt looks first: a second copy would be billed as an early deletion, or fail in an archive.
+        # Check the class before each attempt. A second copy would be billed as an early deletion, or fail in an archive class.
         before = state_of(connection, key)
         if before.storage_class == name:
             return
         if not before.is_readable:  # Azure would begin to restore it
             raise ObjectArchived(key)
         if connection.bucket.scheme == "az":
-            connection.send(_set_tier(connection, key, name), doing, key, most=_ANSWER_BYTES_MAX)
+            connection.send(_set_tier(connection, key, name), action, key, max_bytes=_ANSWER_BYTES_MAX)
         else:
-            answer = connection.send(_copy(connection, key, name), doing, key, most=_ANSWER_BYTES_MAX)
-            listing.document(answer, "CopyObjectResult", doing, key)
-        if (found := state_of(connection, key).storage_class) != name:
-            why = f"the store accepted the request, but left the object in {found}; check that the store has this class"
-            raise ObjectStoreError(f"cannot {doing}: {why}", transient=False)
+            response = connection.send(_copy(connection, key, name), action, key, max_bytes=_ANSWER_BYTES_MAX)
+            listing.document(response, "CopyObjectResult", action, key)
+        if (actual_class := state_of(connection, key).storage_class) != name:
+            reason = (
+                f"the store accepted the request, but left the object in {actual_class}; check that the store has this class"
+            )
+            raise ObjectStoreError(f"cannot {action}: {reason}", transient=False)
 
     connection.retried(lambda: once(attempt))
 
 
 def restore(connection: BucketConnection, key: str) -> None:
     """Implement `ObjectClasses.restore`."""
-    bucket, state, doing = connection.bucket, state_of(connection, key), f"restore {key}"
+    bucket = connection.bucket
+    state = state_of(connection, key)
+    action = f"restore {key}"
     if state.availability is not Availability.ARCHIVED:
         return
     if bucket.scheme == "az":
@@ -70,9 +75,9 @@ def restore(connection: BucketConnection, key: str) -> None:
         days = f"<Days>{RESTORED_DAYS}</Days>" if state.storage_class in ARCHIVE_CLASSES else ""
         body = f'<RestoreRequest xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{days}</RestoreRequest>'
         request = BucketRequest("POST", bucket.prefix + key, {"restore": ""}, body=[body.encode()])
-    answer = connection.ask(request, doing, key, expected=(409,))
-    if answer.status == 409 and faults.code_of(answer) not in _UNDER_WAY:
-        raise faults.refusal(answer, doing, key, is_secret=True)
+    response = connection.ask(request, action, key, expected=(409,))
+    if response.status == 409 and faults.code_of(response) not in _IN_PROGRESS_CODES:
+        raise faults.refusal(response, action, key, is_secret=True)
 
 
 def _set_tier(connection: BucketConnection, key: str, name: str) -> BucketRequest:
@@ -81,10 +86,12 @@ def _set_tier(connection: BucketConnection, key: str, name: str) -> BucketReques
 
 
 def _copy(connection: BucketConnection, key: str, name: str) -> BucketRequest:
-    """The request that copies an object onto itself. A copy inherits no encryption, so it has the headers of an upload."""
+    """Build the request that copies an object onto itself. A copy does not inherit encryption, so it needs the
+    upload headers.
+    """
     bucket = connection.bucket
-    copying = {
+    copy_headers = {
         f"{bucket.cloud.headers}copy-source": quote(f"/{bucket.bucket}/{bucket.prefix}{key}"),
         f"{bucket.cloud.headers}metadata-directive": "REPLACE",  # Google requires it
     }
-    return BucketRequest("PUT", bucket.prefix + key, headers=bucket.headers_for(name) | copying)
+    return BucketRequest("PUT", bucket.prefix + key, headers=bucket.headers_for(name) | copy_headers)

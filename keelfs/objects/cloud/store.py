@@ -1,6 +1,6 @@
 """An object store in a bucket of any cloud.
 
-obstore moves the bytes (native.py). The BucketConnection makes the other requests, and those that have failed there.
+obstore transfers the data (native.py). The BucketConnection sends all other requests, and retries those that failed in obstore.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ _ALREADY_OURS: Final = ("BucketAlreadyOwnedByYou", "ContainerAlreadyExists")
 #: obstore's settings for the checksum of an upload to S3. By default it signs a SHA-256, which takes longer than the upload.
 _CRC64: Final = {"unsigned_payload": True, "checksum_algorithm": "crc64nvme"}
 _SHA256: Final = {"unsigned_payload": False}
-_SHA256_HEADER: Final = {**_SHA256, "checksum_algorithm": "sha256"}  # an object lock does not count the signature
+# Object Lock needs a checksum header besides the signature.
+_SHA256_HEADER: Final = {**_SHA256, "checksum_algorithm": "sha256"}
 
 
 class CloudStore:
-    """An ObjectStore in a bucket, with ObjectClasses and ClassUploads. Thread-safe. `keys` replace this process's own."""
+    """An ObjectStore in a bucket, with ObjectClasses and ClassUploads. Thread-safe. `keys` override the process's
+    credentials.
+    """
 
     def __init__(self, bucket: BucketUrl, *, keys: Keys = ()) -> None:
         self.bucket = bucket
@@ -48,8 +51,8 @@ class CloudStore:
 
     @property
     def url(self) -> str:
-        where = {"account": self.bucket.owner if self.bucket.scheme == "az" else "", "endpoint": self.bucket.endpoint}
-        query = urlencode({name: value for name, value in where.items() if value}, safe=":/[]")
+        options = {"account": self.bucket.owner if self.bucket.scheme == "az" else "", "endpoint": self.bucket.endpoint}
+        query = urlencode({name: value for name, value in options.items() if value}, safe=":/[]")
         return self.bucket.name(self.bucket.prefix) + (query and f"?{query}")
 
     @property
@@ -78,25 +81,27 @@ class CloudStore:
             return b""
         if offset < 0 and not self.bucket.cloud.has_suffix_ranges:
             offset = max(self.size(key) + offset, 0)
-        name, doing = self.bucket.prefix + key, f"read {key}"
-        if (got := self._native.get(name, key, offset, length)) is not None:
-            return got.data
-        request, connection = BucketRequest("GET", name, headers=range_header(offset, length)), self.connection
-        return connection.retried(lambda: range_of(connection.send(request, doing, key, (BEYOND_END,)), offset, length, doing))
+        name, action = self.bucket.prefix + key, f"read {key}"
+        if (download := self._native.get(name, key, offset, length)) is not None:
+            return download.data
+        request = BucketRequest("GET", name, headers=range_header(offset, length))
+        connection = self.connection
+        return connection.retried(
+            lambda: range_of(connection.send(request, action, key, (BEYOND_END,)), offset, length, action)
+        )
 
     def size(self, key: str) -> int:
-        length = self.connection.ask(BucketRequest("HEAD", self.bucket.prefix + key), f"look at {key}", key).headers.get(
-            "content-length", ""
-        )
+        response = self.connection.ask(BucketRequest("HEAD", self.bucket.prefix + key), f"look at {key}", key)
+        length = response.headers.get("content-length", "")
         if not length.isdecimal():
-            raise ObjectStoreError(f"cannot look at {key}: the store does not tell its size", transient=False)
+            raise ObjectStoreError(f"cannot look at {key}: the store does not report its size", transient=False)
         return int(length)
 
     def delete(self, keys: Iterable[str]) -> None:
         names = (self.bucket.prefix + key for key in keys)
         while batch := list(islice(names, _DELETE_BATCH)):
             while batch and not (len(batch) > 1 and self.connection.was_accepted):
-                self._delete_one(batch.pop())  # obstore waits for the first accepted request
+                self._delete_one(batch.pop())  # obstore is used only after the store has accepted a request
             if batch and not self._native.delete(batch):
                 for name in batch:
                     self._delete_one(name)
@@ -105,11 +110,13 @@ class CloudStore:
         return self.list_after(prefix, "")
 
     def list_after(self, prefix: str, after: str) -> Iterator[ObjectInfo]:
-        top = self.bucket.prefix
-        for page in listing.pages(self.connection, top + prefix, f"list {prefix or 'the bucket'}", after and top + after):
-            for one in page:
-                if not after or one.key > top + after:
-                    yield ObjectInfo(one.key[len(top) :], one.size, one.modified_s, one.storage_class in ARCHIVE_CLASSES)
+        root = self.bucket.prefix
+        for page in listing.pages(self.connection, root + prefix, f"list {prefix or 'the bucket'}", after and root + after):
+            for entry in page:
+                if not after or entry.key > root + after:
+                    yield ObjectInfo(
+                        entry.key[len(root) :], entry.size, entry.modified_s, entry.storage_class in ARCHIVE_CLASSES
+                    )
 
     def state_of(self, key: str) -> ObjectState:
         return storage_classes.state_of(self.connection, key)
@@ -124,27 +131,30 @@ class CloudStore:
         probe(self, reading)
 
     def make(self) -> bool:
-        """Create the bucket, and return whether it was missing. Credentials that may use it but not look at it will do."""
+        """Create the bucket if it is missing, and return whether it was created. Permission to inspect the bucket is not
+        required.
+        """
         name, connection = self.bucket.bucket, self.connection
-        look, _ = connection.login()[0].creation()
-        if connection.ask(look, f"look at the bucket {name}", expected=range(300, 408)).status != 404:
+        head_request, _ = connection.login()[0].creation()
+        if connection.ask(head_request, f"look at the bucket {name}", expected=range(300, 408)).status != 404:
             return False  # writing to it will report any error
-        doing = f"make the bucket {name}, which does not exist"
-        answer = connection.ask(connection.account().creation()[1], doing, expected=(409,))
-        if answer.status == 409 and faults.code_of(answer) not in _ALREADY_OURS:
-            raise faults.refusal(answer, doing, None)
-        return answer.status != 409
+        action = f"make the bucket {name}, which does not exist"
+        response = connection.ask(connection.account().creation()[1], action, expected=(409,))
+        if response.status == 409 and faults.code_of(response) not in _ALREADY_OURS:
+            raise faults.refusal(response, action, None)
+        return response.status != 409
 
     def require_credentials(self) -> None:
         self.connection.login()
 
     def signer(self) -> Signer:
-        """A signer with the present keys. Finds out the bucket's region first, if necessary."""
+        """Return a signer with the current keys. Discover the bucket's region first, if necessary."""
         has_region = self.connection.bucket.region or self.bucket.endpoint or self.connection.was_accepted
-        # A mirror's source may be away, and the URLs for the mirror's own store wait for this call.
+        # Limit how often we ask: a mirror's source may be unreachable, and the URLs for the mirror's own store wait for this
+        # call.
         if not has_region and time.monotonic() >= self._asked_region_s + _ASK_REGION_S:
             with contextlib.suppress(ObjectStoreError):
-                once(lambda: self.size("probe-absent"))  # the answer tells the region
+                once(lambda: self.size("probe-absent"))  # the response reveals the region
             self._asked_region_s = time.monotonic()
         return self.connection.signer()
 
@@ -157,26 +167,32 @@ class CloudStore:
             self.connection.ask(BucketRequest("DELETE", name), f"delete {name}", name)
 
     def _checksum(self) -> Mapping[str, object] | None:
-        """obstore's settings for the cheapest upload that cannot be stored with damage. None if it has none. TLS is not
-        enough for S3: it often ends at a proxy in front of the store."""
+        """Return obstore's settings for the cheapest upload that is protected against corruption, or None if it offers none.
+
+        TLS is not enough for S3, because it is often terminated at a proxy in front of the store.
+        """
         if self.bucket.scheme != "s3":
             return {} if self.connection.login()[0].base.startswith("https:") else None
         if self._verifies_crc64 is None:
-            self._verifies_crc64 = False  # for the uploads meanwhile
+            self._verifies_crc64 = False  # concurrent uploads use SHA-256 until the probe returns
             self._verifies_crc64 = self._refuses_a_wrong_crc64()
-        return _CRC64 if self._verifies_crc64 else _SHA256_HEADER if self.connection.md5.is_needed else _SHA256
+        if self._verifies_crc64:
+            return _CRC64
+        return _SHA256_HEADER if self.connection.md5.is_needed else _SHA256
 
     def _refuses_a_wrong_crc64(self) -> bool | None:
-        """Whether the store rejects a wrong CRC-64; many ignore a checksum that they do not know. None: ask again."""
+        """Test whether the store rejects a wrong CRC-64, since many ignore unknown checksums. Return None after a transient
+        error.
+        """
         name = f"{self.bucket.prefix}probe-{secrets.token_hex(8)}"
         headers = {**dict(self.bucket.upload_headers), "x-amz-checksum-crc64nvme": "AAAAAAAAAAA="}
         try:
-            answer = self.connection.send(
+            response = self.connection.send(
                 BucketRequest("PUT", name, {}, headers, [b"KeelFS was here"]), "probe", expected=(400,)
             )
-            if answer.status == 400:
-                return faults.code_of(answer) in faults.DAMAGED
-            self._has_etags = "etag" in answer.headers
+            if response.status == 400:
+                return faults.code_of(response) in faults.DAMAGED
+            self._has_etags = "etag" in response.headers
             self._delete_one(name)
         except ObjectStoreError as error:
             return None if error.transient else False

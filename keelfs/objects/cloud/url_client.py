@@ -1,4 +1,7 @@
-"""Sends requests to presigned URLs. A URL is a secret, and a store's message may repeat it, so only its code is passed on."""
+"""Sends requests to presigned URLs.
+
+These URLs are secret and a store's error message may quote them, so errors include only the store's error code.
+"""
 
 from __future__ import annotations
 
@@ -34,25 +37,28 @@ class UrlClient:
 
     def get(self, url: str, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         """Read an object or a range of it from a URL, as ObjectStore.get does."""
-        answer = self._send("GET", url, f"read {key}", key, range_header(offset, length), (), BEYOND_END)
-        return range_of(answer, offset, length, f"read {key}")
+        response = self._send("GET", url, f"read {key}", key, range_header(offset, length), (), BEYOND_END)
+        return range_of(response, offset, length, f"read {key}")
 
     def put(self, url: str, key: str, body: Sequence[Buffer], headers: Mapping[str, str], reading_url: str = "") -> bool:
-        """Create the object. False: it exists already. `headers`: `BucketUrl.put_headers`. With `reading_url`, it makes sure
-        that the store has the object."""
-        answer = self._send("PUT", url, f"write {key}", key, {**headers, **md5_header(url, body)}, body, _EXISTS)
-        if answer.status != _EXISTS and reading_url:
-            require_stored(body, answer.headers.get("etag", ""), partial(self._size, reading_url, key), f"write {key}")
-        return answer.status != _EXISTS
+        """Create an object. Return False if it already exists.
+
+        `headers` come from `BucketUrl.put_headers`. If `reading_url` is given, also verify that the object has reached the
+        store.
+        """
+        response = self._send("PUT", url, f"write {key}", key, {**headers, **md5_header(url, body)}, body, _EXISTS)
+        if response.status != _EXISTS and reading_url:
+            require_stored(body, response.headers.get("etag", ""), partial(self._size, reading_url, key), f"write {key}")
+        return response.status != _EXISTS
 
     def _size(self, url: str, key: str) -> int:
-        """An object's size, from a GET of one byte: a URL for GET is not valid for HEAD."""
-        answer = self._send("GET", url, f"look at {key}", key, range_header(0, 1), (), BEYOND_END)
-        total = answer.headers.get("content-range", "").rpartition("/")[2]
-        return int(total) if total.isdecimal() else len(answer.body)
+        """Return an object's size. This reads one byte, because a URL signed for GET is not valid for HEAD."""
+        response = self._send("GET", url, f"look at {key}", key, range_header(0, 1), (), BEYOND_END)
+        total = response.headers.get("content-range", "").rpartition("/")[2]
+        return int(total) if total.isdecimal() else len(response.body)
 
     def date_s(self, url: str) -> float | None:
-        """The time at the server of this URL, in whole seconds since the epoch. None if it does not answer with one."""
+        """Return the time of the URL's server in whole seconds since the epoch, or None if it is unavailable."""
         parts = urlsplit(url)
         try:
             return date_of(self._http.send("HEAD", f"{parts.scheme}://{parts.netloc}/", "", {}).headers.get("date", "")) or None
@@ -63,18 +69,18 @@ class UrlClient:
         self._http.close()
 
     def _send(
-        self, method: str, url: str, doing: str, key: str, headers: Mapping[str, str], body: Sequence[Buffer], expected: int
+        self, method: str, url: str, action: str, key: str, headers: Mapping[str, str], body: Sequence[Buffer], expected: int
     ) -> HttpResponse:
-        def send(further: Mapping[str, str]) -> HttpResponse:
-            return self._http.send(method, url, doing, {**headers, **further}, body, object_bytes_max(BLOCK_BYTES_MAX))
+        def send(extra_headers: Mapping[str, str]) -> HttpResponse:
+            return self._http.send(method, url, action, {**headers, **extra_headers}, body, object_bytes_max(BLOCK_BYTES_MAX))
 
         def attempt() -> HttpResponse:
-            answer = self._md5.upload(send, body) if method == "PUT" else send({})
-            faults.require_store(answer, method, doing, is_for_object=True)
+            response = self._md5.upload(send, body) if method == "PUT" else send({})
+            faults.require_store(response, method, action, is_for_object=True)
             self._has_answered = True
-            if answer.status >= 300 and answer.status != expected:
-                raise faults.refusal(answer, doing, key, is_secret=True)
-            return answer
+            if response.status >= 300 and response.status != expected:
+                raise faults.refusal(response, action, key, is_secret=True)
+            return response
 
         return faults.retried(attempt, lambda: self._has_answered)
 
@@ -83,21 +89,23 @@ def require_limits(store: CloudStore) -> None:
     """Check that a URL for an upload can neither replace nor copy an object in this store. Raises ObjectStoreError."""
     signer, bucket, headers = store.signer(), store.bucket, store.bucket.put_headers(1)
     first, second = f"probe-{secrets.token_hex(8)}", f"probe-{secrets.token_hex(8)}"
-    url, other = (signer.url("PUT", key, headers, time.time()) for key in (first, second))
-    copying = f"{bucket.cloud.headers}copy-source"
+    first_url, second_url = (signer.url("PUT", key, headers, time.time()) for key in (first, second))
+    copy_header = f"{bucket.cloud.headers}copy-source"
     with closing(UrlClient()) as client:
-        client.put(url, first, [b"1"], headers)
+        client.put(first_url, first, [b"1"], headers)
         try:
-            flaw = "replace an object, because it ignores If-None-Match" if client.put(url, first, [b"2"], headers) else ""
+            flaw = (
+                "replace an object, because it ignores If-None-Match" if client.put(first_url, first, [b"2"], headers) else ""
+            )
             try:
-                source = {copying: quote(f"/{bucket.bucket}/{bucket.prefix}{first}")}
-                if client.put(other, second, [b"2"], headers | source) and store.get(second) == b"1":
-                    flaw = f"copy any object, because it accepts an unsigned {copying}"
+                source = {copy_header: quote(f"/{bucket.bucket}/{bucket.prefix}{first}")}
+                if client.put(second_url, second, [b"2"], headers | source) and store.get(second) == b"1":
+                    flaw = f"copy any object, because it accepts an unsigned {copy_header}"
             except ObjectStoreError as error:
                 if error.transient:
                     raise
         finally:
-            with suppress(ObjectStoreError):  # a mirror's keys need not delete at the source
+            with suppress(ObjectStoreError):  # a mirror's keys may lack permission to delete at the source
                 store.delete([first, second])
     if flaw:
         message = f"{store.url} lets a presigned upload {flaw}. Upgrade the store, or use --data-access direct"

@@ -1,1 +1,1 @@
-"""Objects that other programs have written, and that files refer to after `keelfs import`. Nothing here can change one."""
+"""Read-only access to foreign objects: other programs wrote them, and files refer to them after `keelfs import`."""

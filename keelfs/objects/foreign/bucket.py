@@ -21,34 +21,38 @@ _MTIME: Final = "mtime"
 _SECONDS: Final = re.compile(r"-?\d{1,12}(\.\d{1,9})?", re.ASCII)
 _RANGE: Final = re.compile(r"bytes (\d+-\d+)/(\d{1,20})", re.ASCII)
 _GIGA: Final = 10**9
-_CHANGED: Final = (412, 416)  # HTTP: another ETag; a shorter object
+_CHANGED: Final = (412, 416)  # HTTP statuses for a different ETag and for a shorter object
 
 
 class ObjectChanged(ObjectStoreError):
-    """The object is not the expected one any more."""
+    """The object has been replaced since its ETag was recorded."""
 
     def __init__(self, name: str) -> None:
         super().__init__(f"{name} has been replaced", transient=False)
 
 
 class Foreign(NamedTuple):
-    """An object. A listing does not tell its version, its expiry, or the time in its metadata. A long read omits its class."""
+    """The attributes of a foreign object.
 
-    key: str  # in the bucket
+    A listing does not provide the version, the expiry or the mtime from the object's metadata. A large read does not provide
+    the storage class.
+    """
+
+    key: str  # includes the URL's prefix
     size: int
-    mtime_ns: int  # from its metadata, else the second of its upload
+    mtime_ns: int  # from its metadata, or else its upload time in whole seconds
     etag: str  # without quotes; empty if the store gives none, or only a weak one
     storage_class: str
     version: str = ""
-    expires: bool = False  # a lifecycle rule will delete it; only a short read tells that
-    uploaded_s: int = 0  # Last-Modified; 0 if the store does not tell it
+    expires: bool = False  # a lifecycle rule will delete it; large reads do not report this
+    uploaded_s: int = 0  # Last-Modified; 0 if the store does not report it
 
 
 class ForeignBucket:
     """A bucket of other programs' objects. Thread-safe. All methods raise ObjectStoreError. Keys include the URL's prefix."""
 
     def __init__(self, place: BucketUrl, *, profile: str = "") -> None:
-        """`profile`: of ~/.aws; it replaces the credentials of this process."""
+        """`profile` names a profile in ~/.aws, which overrides the credentials of this process."""
         self.place = place
         self.connection = BucketConnection(place, profile=profile)
         self._native = Native(self.connection)
@@ -58,30 +62,34 @@ class ForeignBucket:
         return self.place.name(key)
 
     def pages(self) -> Iterator[list[Foreign]]:
-        """The objects below the prefix in the order of their keys, up to 1000 at a time."""
+        """Yield the objects below the prefix in key order, up to 1000 at a time."""
         for page in listing.pages(self.connection, self.place.prefix, f"list {self.name(self.place.prefix)}"):
             # A listing may have milliseconds, but the headers of an object do not.
             yield [
-                _described(one.key, one.size, int(one.modified_s), one.etag)._replace(storage_class=one.storage_class)
-                for one in page
+                _make_foreign(entry.key, entry.size, int(entry.modified_s), entry.etag)._replace(
+                    storage_class=entry.storage_class
+                )
+                for entry in page
             ]
 
     def head(self, key: str) -> Foreign:
         """Describe an object. Raises ObjectMissing."""
-        answer = self.connection.ask(BucketRequest("HEAD", key), f"look at {self.name(key)}", self.name(key))
-        length = answer.headers.get("content-length", "")
-        return self._of_answer(key, int(length) if length.isdecimal() else -1, answer)
+        response = self.connection.ask(BucketRequest("HEAD", key), f"look at {self.name(key)}", self.name(key))
+        length = response.headers.get("content-length", "")
+        return self._from_response(key, int(length) if length.isdecimal() else -1, response)
 
     def read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, Foreign]:
         """Read exactly `length` (> 0) bytes, and describe the object. An empty `etag` or `version` matches any. Raises
         ObjectMissing, ObjectChanged."""
         conditions = ({"if_match": f'"{etag}"'} if etag else {}) | ({"version": version} if version else {})
-        got = self._native.get(key, self.name(key), start, length, **conditions) if length >= LARGE_BYTES else None
-        if got is not None and len(got.data) == length:
-            meta, mtime = got.meta, got.attributes.get(_MTIME, "")
-            found = _described(key, meta["size"], int(meta["last_modified"].timestamp()), meta["e_tag"], mtime, meta["version"])
-            if etag in ("", found.etag):
-                return got.data, found
+        download = self._native.get(key, self.name(key), start, length, **conditions) if length >= LARGE_BYTES else None
+        if download is not None and len(download.data) == length:
+            meta, mtime = download.meta, download.attributes.get(_MTIME, "")
+            foreign = _make_foreign(
+                key, meta["size"], int(meta["last_modified"].timestamp()), meta["e_tag"], mtime, meta["version"]
+            )
+            if etag in ("", foreign.etag):
+                return download.data, foreign
         return self.connection.retried(lambda: self._read(key, etag, version, start, length))
 
     def upload_headers(self, mtime_ns: int) -> dict[str, str]:
@@ -96,29 +104,29 @@ class ForeignBucket:
         name, span = self.name(key), f"{start}-{start + length - 1}"
         headers = range_header(start, length) | ({"if-match": f'"{etag}"'} if etag else {})
         request = BucketRequest("GET", key, {self.place.cloud.version[1]: version} if version else {}, headers)
-        answer = self.connection.send(request, f"read {name}", name, _CHANGED, most=length)
-        whole = len(answer.body)
-        sent = _RANGE.fullmatch(answer.headers.get("content-range", f"bytes 0-{whole - 1}/{whole}"))
-        found = self._of_answer(key, int(sent[2]) if sent else 0, answer)
-        if answer.status in _CHANGED or etag not in (
-            "",
-            found.etag,
-        ):  # some servers ignore If-Match, and "*" matches everything
+        response = self.connection.send(request, f"read {name}", name, _CHANGED, max_bytes=length)
+        body_bytes = len(response.body)
+        content_range = _RANGE.fullmatch(response.headers.get("content-range", f"bytes 0-{body_bytes - 1}/{body_bytes}"))
+        foreign = self._from_response(key, int(content_range[2]) if content_range else 0, response)
+        # Compare the ETag here too: some servers ignore If-Match, and "*" matches everything.
+        if response.status in _CHANGED or etag not in ("", foreign.etag):
             raise ObjectChanged(name)
-        if sent is None or sent[1] != span or whole != length:
+        if content_range is None or content_range[1] != span or body_bytes != length:
             raise ObjectStoreError(f"cannot read {name}: the store did not send bytes {span}", transient=False)
-        return answer.body, found
+        return response.body, foreign
 
-    def _of_answer(self, key: str, size: int, answer: HttpResponse) -> Foreign:
-        header, cloud = answer.headers.get, self.place.cloud
+    def _from_response(self, key: str, size: int, response: HttpResponse) -> Foreign:
+        header, cloud = response.headers.get, self.place.cloud
         uploaded_s, mtime = date_of(header("last-modified", "")), header(self._mtime_header, "")
-        found = _described(key, size, uploaded_s, header("etag"), mtime, header(cloud.version[0]))
-        return found._replace(
-            storage_class=header(cloud.upload_options["storage_class"], ""), expires=cloud.expiry in answer.headers
+        foreign = _make_foreign(key, size, uploaded_s, header("etag"), mtime, header(cloud.version[0]))
+        return foreign._replace(
+            storage_class=header(cloud.upload_options["storage_class"], ""), expires=cloud.expiry in response.headers
         )
 
 
-def _described(key: str, size: int, uploaded_s: int, etag: str | None, mtime: str = "", version: str | None = None) -> Foreign:
+def _make_foreign(
+    key: str, size: int, uploaded_s: int, etag: str | None, mtime: str = "", version: str | None = None
+) -> Foreign:
     return Foreign(
         key,
         size,

@@ -3,8 +3,8 @@
     text      JSON, padded with blanks: the fields of Reference, and the block's identity
     footer    that of block.py, with version 4; its CRC32C covers the text and the footer
 
-All references have one length, so a listing finds them. Anybody with the keys of the store can write one: sources.py decides
-whether it is followed. This module does no I/O.
+All references have the same length, so a listing can find them. Any client with the store's keys can write a reference, so
+sources.py decides whether it is followed. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _CRC_BYTES: Final = 4
 
 
 class Reference(NamedTuple):
-    """The bytes from `offset` on of an object that has this ETag. It names no endpoint: the volume's settings do."""
+    """Points to the bytes at `offset` of a foreign object with this ETag. The endpoint comes from the volume's settings."""
 
     bucket: str
     key: str
@@ -44,14 +44,14 @@ def encode(reference: Reference, block_id: BlockId) -> bytes:
     return _with_footer(text.ljust(_TEXT_BYTES), block_id)
 
 
-def parse(found: Buffer, block_id: BlockId) -> Reference | None:
-    """The reference in a whole object. None unless it is an intact reference, and that of this block."""
-    if len(found) != REFERENCE_BYTES or (data := bytes(found)) != _with_footer(data[:_TEXT_BYTES], block_id):
+def parse(content: Buffer, block_id: BlockId) -> Reference | None:
+    """Parse a whole object as a reference. Return None unless it is intact and belongs to this block."""
+    if len(content) != REFERENCE_BYTES or (data := bytes(content)) != _with_footer(data[:_TEXT_BYTES], block_id):
         return None
     try:
         fields = json.loads(data[:_TEXT_BYTES].decode())
         reference = Reference(*(fields[name] for name in Reference._fields))
-        "".join((*reference[:4], reference.scheme)).encode()  # they are texts that can be sent
+        "".join((*reference[:4], reference.scheme)).encode()  # raises unless all are strings that UTF-8 can encode
         is_valid = fields["block"] == list(block_id) and type(reference.offset) is int and reference.offset >= 0
     except (ValueError, KeyError, TypeError, RecursionError):
         return None
@@ -59,7 +59,7 @@ def parse(found: Buffer, block_id: BlockId) -> Reference | None:
 
 
 def check(data: Buffer, block_id: BlockId) -> None:
-    """Like block.check, for code that copies or checks the objects of a store: it accepts a reference, too."""
+    """Verify an object like `block.check`, but also accept a reference. Used when copying or checking a store's objects."""
     if parse(data, block_id) is None:
         block.check(data, block_id)
 

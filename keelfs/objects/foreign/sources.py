@@ -22,23 +22,26 @@ if TYPE_CHECKING:
     from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
     from keelfs.objects.foreign.reference import Reference
 
-_OF_KEELFS: Final = re.compile(r"(^|/)(_backups/|shared/owner$|chunks/\d+/\d+/\d+_\d+_\d+$)")
-#: Servers and proxies may resolve these, and so reach another object than the key says.
+_KEELFS_KEY: Final = re.compile(r"(^|/)(_backups/|shared/owner$|chunks/\d+/\d+/\d+_\d+_\d+$)")
+#: Empty, "." and ".." path components. Servers and proxies may resolve them, and so reach a different object.
 _AMBIGUOUS: Final = re.compile(r"(^|[/\\])\s*\.{0,2}\s*([/\\]|$)")
 
 
 def is_of_keelfs(key: str) -> bool:
     """Whether a key in a bucket looks like that of a block, a backup or an ownership record."""
-    return _OF_KEELFS.search(key) is not None
+    return _KEELFS_KEY.search(key) is not None
 
 
 def is_followed(key: str) -> bool:
-    """Whether a reference may have this key."""
+    """Return whether a reference to this key may be followed."""
     return not is_of_keelfs(key) and _AMBIGUOUS.search(key) is None
 
 
 class Sources:
-    """The buckets that a volume reads in place. Thread-safe. `urls`: the setting `sources`; replace it when that changes."""
+    """The buckets that a volume reads in place. Thread-safe.
+
+    `urls` holds the volume's `sources` setting. The caller must update it when the setting changes.
+    """
 
     def __init__(self, urls: Sequence[str]) -> None:
         self.urls = urls
@@ -46,34 +49,39 @@ class Sources:
         self._lock = threading.Lock()
 
     def covering(self, bucket: str, key: str, scheme: str = "") -> BucketUrl | None:
-        """The source with the longest prefix that has this object; without `scheme`, in any cloud. Raises StoreUrlError."""
-        found = [one for one in map(BucketUrl.of, self.urls) if one.bucket == bucket and key.startswith(one.prefix)]
-        return max((one for one in found if scheme in ("", one.scheme)), key=lambda one: len(one.prefix), default=None)
+        """Return the source with the longest prefix that covers this object, or None. Raises StoreUrlError.
+
+        An empty `scheme` matches any cloud.
+        """
+        matches = [url for url in map(BucketUrl.of, self.urls) if url.bucket == bucket and key.startswith(url.prefix)]
+        return max((url for url in matches if scheme in ("", url.scheme)), key=lambda url: len(url.prefix), default=None)
 
     def read(self, reference: Reference, start: int, length: int) -> tuple[Buffer, Foreign]:
-        """Read `length` bytes from `start` of what a reference refers to, and describe their object. Raises ObjectStoreError,
-        but never ObjectMissing: that would mean that the slice is gone."""
+        """Read `length` bytes at `start` within the referenced range, and return them with the object's attributes.
+
+        Raises ObjectStoreError, but never ObjectMissing, which callers would take to mean that the slice was deleted.
+        """
         bucket, key, etag, version, offset, scheme = reference
-        place = self.covering(bucket, key, scheme)
-        if place is None:
+        source = self.covering(bucket, key, scheme)
+        if source is None:
             raise ObjectDenied(f"{reference} is not in a source of the volume; see `keelfs volume set --add-source`")
         if not etag or not is_followed(key):
             raise ObjectDenied(f"{reference} cannot be read in place: its name is ambiguous, or that of a volume's object")
         try:
-            return self._bucket(place).read(key, etag, version, offset + start, length)
+            return self._bucket(source).read(key, etag, version, offset + start, length)
         except ObjectMissing as error:
             raise ObjectStoreError(f"{reference} has been deleted", transient=False) from error
         except ObjectArchived as error:  # a recall changes only the volume's own objects
             raise ObjectStoreError(f"{reference} is archived; restore it in its bucket", transient=False) from error
 
     def close(self) -> None:
-        for one in self._opened.values():
-            one.close()
+        for bucket in self._opened.values():
+            bucket.close()
 
-    def _bucket(self, place: BucketUrl) -> ForeignBucket:
+    def _bucket(self, source: BucketUrl) -> ForeignBucket:
         from keelfs.objects.foreign.bucket import ForeignBucket
 
         with self._lock:
-            if place not in self._opened:
-                self._opened[place] = ForeignBucket(place)
-            return self._opened[place]
+            if source not in self._opened:
+                self._opened[source] = ForeignBucket(source)
+            return self._opened[source]

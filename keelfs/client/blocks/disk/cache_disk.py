@@ -31,13 +31,13 @@ from keelfs.objects import block
 from keelfs.objects.block import BlockCorrupt, BlockId
 from keelfs.objects.local_dir import write_all
 
-#: Ends the name of a file that is for a cache group, whose members may have forged it (group/holdings.py).
+#: The suffix of files that are kept for a cache group, whose members may have forged them (group/holdings.py).
 UNVERIFIED: Final = ".group"
 _READ_FLAGS: Final = os.O_RDONLY | OPEN_FLAGS
 _FILE_BYTES_MAX: Final = 2 * block.BLOCK_BYTES_MAX
 _WARMED_MAX: Final = 4096
 _LOCKS: Final = 256
-#: These say nothing about the disk.
+#: Errors that do not indicate a faulty disk.
 _HARMLESS: Final = frozenset((errno.ENOENT, errno.ELOOP, errno.EISDIR, errno.EMFILE, errno.ENFILE, errno.ENOMEM))
 
 _log = get_logger(__name__)
@@ -49,10 +49,12 @@ def directory_of(directory: Path, identity: str) -> str:
 
 
 class CacheDisk:
-    """One cache directory. The calls block, and are thread-safe. Only `prepare` raises OSError; the others tell `health`.
+    """One cache directory. Methods block, and are thread-safe. Only `prepare` raises OSError; the others report errors to
+    `health`.
 
-    `identity` separates stores and volumes whose object keys may be equal. It must change when a volume is created anew.
-    `owner`: see CacheUsage. `is_private`: see CacheSettings. `pins`: the directory with the identity's pins."""
+    `identity` separates stores and volumes whose object keys may be equal. It must change when a volume is recreated. The
+    attribute `pins` is the directory of that identity's pins. See CacheUsage for `owner`, and CacheSettings for `is_private`.
+    """
 
     def __init__(
         self,
@@ -77,13 +79,13 @@ class CacheDisk:
         self.space = CacheSpace(str(directory), free_share, self.usage, self.health, now_ns)
         self._now_ns = now_ns
         self._grain_ns = policy.grain_ns(limit_bytes)
-        self._warmed: OrderedDict[str, bool] = OrderedDict()  # absent objects that a user has asked for
+        self._warmed: OrderedDict[str, bool] = OrderedDict()  # absent objects that a warm-up has requested
         self._locks = [threading.Lock() for _ in range(_LOCKS)]
 
     # reading
 
     def read(self, key: str, offset: int = 0, length: int | None = None) -> bytes | None:
-        """The object's bytes, as from ObjectStore.get and not verified. None if it is not cached."""
+        """Read a range of a cached object like ObjectStore.get, without verifying it. Return None if it is not cached."""
         try:
             fd = os.open(f"{self._root}/{key}", _READ_FLAGS)
             try:
@@ -91,9 +93,9 @@ class CacheDisk:
                 size = min(info.st_size, _FILE_BYTES_MAX)
                 offset = max(size + offset, 0) if offset < 0 else min(offset, size)
                 data = os.pread(fd, size - offset if length is None else min(length, size - offset), offset)
-                # Neither the trailer nor a hole is what a reader of pieces looks for.
+                # In a file of pieces, a read of the trailer or of a hole does not count as a use.
                 if not key.endswith(PIECES) or (offset + len(data) < size and any(data[-16:])):
-                    self._was_read(fd, info)
+                    self._record_read(fd, info)
                 return data
             finally:
                 os.close(fd)
@@ -104,11 +106,11 @@ class CacheDisk:
             return None
 
     def read_pieces(self, key: str, offset: int, length: int) -> bytes | None:
-        """Like `read`, from what `put_pieces` has written. Other bytes are zeros."""
+        """Like `read`, but for the parts that `put_pieces` has written. Missing parts read as zeros."""
         return self.read(key + PIECES, offset, length)
 
     def open(self, key: str) -> tuple[int, int] | None:
-        """A descriptor of the object's file, which the caller closes, and its size. None if it is not cached."""
+        """Open the object's file, and return its descriptor and size, or None if it is not cached. The caller closes it."""
         fd = None
         try:
             fd = os.open(f"{self._root}/{key}", _READ_FLAGS)
@@ -118,7 +120,7 @@ class CacheDisk:
                 os.close(fd)
             self._failed(error)
             return None
-        self._was_read(fd, info)
+        self._record_read(fd, info)
         return fd, info.st_size
 
     def read_failed(self, key: str, error: OSError) -> None:
@@ -128,67 +130,82 @@ class CacheDisk:
             self.remove(key)
 
     def holds(self, key: str, *, renew: bool = False) -> bool:
-        """Whether the whole object is cached. `renew`: a user has asked for it. Then it counts as reused, and if it is absent,
-        the next `put` evicts whatever is necessary."""
+        """Return whether the whole object is cached.
+
+        `renew` means that a user has explicitly asked for the object. A cached object then counts as reused. For an absent one,
+        the next `put` evicts whatever is necessary.
+        """
         path = f"{self._root}/{key}"
-        is_there = os.access(path, os.F_OK)
-        if renew and is_there:
-            _record(path, BlockUse(self._now_ns(), policy.REUSED))
+        is_cached = os.access(path, os.F_OK)
+        if renew and is_cached:
+            _record_use(path, BlockUse(self._now_ns(), policy.REUSED))
         elif renew:
             self._warmed[key] = True
             if len(self._warmed) > _WARMED_MAX:
                 self._warmed.popitem(last=False)
-        return is_there
+        return is_cached
 
-    def _was_read(self, fd: int, info: os.stat_result) -> None:
+    def _record_read(self, fd: int, info: os.stat_result) -> None:
         if use := policy.after_read(BlockUse.of(info.st_mtime_ns), self._now_ns(), self._grain_ns):
-            _record(fd, use)
+            _record_use(fd, use)
 
     # writing
 
     def put(self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True) -> bool:
-        """Offer an object, which replaces its pieces. Returns whether the cache has kept it. Without `displaces`, it evicts
-        nothing. `is_read` is False for a warm-up, whose block no program has read yet."""
-        demand = OfferReason.WRITTEN if not displaces else OfferReason.READ if is_read else OfferReason.PREFETCHED
-        path, size, grown = f"{self._root}/{key}", sum(map(len, parts)), 0
+        """Offer a whole object to the cache, and return whether it was admitted. It replaces any pieces of that object.
+
+        If `displaces` is false, nothing is evicted for it. `is_read` is false for a warm-up, whose block no program has read
+        yet.
+        """
+        reason = OfferReason.READ if is_read else OfferReason.PREFETCHED
+        if not displaces:
+            reason = OfferReason.WRITTEN
+        path = f"{self._root}/{key}"
+        size = sum(map(len, parts))
+        grown = 0
         try:
             self.reopen()
             with self._changing(key):
-                taken = files.pages(size) - files.cost_at(path) - files.cost_at(path + PIECES)
-                with self.space.admitting(path, taken, OfferReason.WARMED if self._warmed.pop(key, False) else demand) as use:
+                reserved = files.pages(size) - files.cost_at(path) - files.cost_at(path + PIECES)
+                if self._warmed.pop(key, False):
+                    reason = OfferReason.WARMED
+                with self.space.admitting(path, reserved, reason) as use:
                     if use is None:
                         return False
                     try:
                         grown = self._write(path, parts, size, use)
                         grown -= files.unlink(path + PIECES)
                     finally:
-                        self.usage.add((path, grown - taken))
+                        self.usage.add((path, grown - reserved))
         except OSError as error:
             self._failed(error, size)
             return False
         return True
 
     def put_pieces(self, key: str, pieces: Sequence[tuple[int, Buffer]], block_id: BlockId) -> bool:
-        """Offer parts of an object, each at its offset. The first is the object's end. Returns whether the cache has kept them.
-        When all parts are there and intact, they become the whole object."""
-        whole, taken = f"{self._root}/{key}", sum(files.pages(len(piece)) for _, piece in pieces)
-        path = whole + PIECES
+        """Offer parts of an object as (offset, data) pairs, and return whether they were admitted.
+
+        The first pair must be the end of the object. Once all parts are present and intact, they become the whole object.
+        """
+        whole_path = f"{self._root}/{key}"
+        reserved = sum(files.pages(len(piece)) for _, piece in pieces)
+        path = whole_path + PIECES
         try:
             self.reopen()
             with self._changing(key):
-                if os.access(whole, os.F_OK):
+                if os.access(whole_path, os.F_OK):
                     return True
-                with self.space.admitting(path, taken, OfferReason.READ, f"@{pieces[-1][0]}") as use:
+                with self.space.admitting(path, reserved, OfferReason.READ, f"@{pieces[-1][0]}") as use:
                     if use is None:
                         return False
                     before = files.cost_at(path)
                     try:
                         if self._write_pieces(path, pieces, use, block_id):
-                            os.rename(path, whole)
+                            os.rename(path, whole_path)
                     finally:
-                        self.usage.add((path, files.cost_at(path) + files.cost_at(whole) - before - taken))
+                        self.usage.add((path, files.cost_at(path) + files.cost_at(whole_path) - before - reserved))
         except OSError as error:
-            self._failed(error, taken)
+            self._failed(error, reserved)
             return False
         return True
 
@@ -196,7 +213,7 @@ class CacheDisk:
         """Remove a damaged file."""
         _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
         self.health.note_damage()
-        if not key.endswith(UNVERIFIED):  # or any member could have the disk taken out
+        if not key.endswith(UNVERIFIED):  # otherwise any group member could take the disk out of service
             self.health.blame(DAMAGE, "many of its files are damaged")
         self.remove(key)
 
@@ -217,9 +234,9 @@ class CacheDisk:
         temporary = f"{os.path.dirname(path)}/{TEMPORARY}{secrets.token_hex(8)}"
         fd = self._create(temporary)
         try:
-            os.ftruncate(fd, size)  # for a sweep that counts it now
+            os.ftruncate(fd, size)  # so that a concurrent sweep counts the full size
             write_all(fd, parts)
-            _record(fd, use)
+            _record_use(fd, use)
             replaced = files.cost_at(path)
             os.rename(temporary, path)
         except OSError:
@@ -232,7 +249,8 @@ class CacheDisk:
 
     def _write_pieces(self, path: str, pieces: Sequence[tuple[int, Buffer]], use: BlockUse, block_id: BlockId) -> bool:
         """Write pieces of an object into its sparse file, and return whether the file is the whole object now."""
-        fd, size = self._create(path), pieces[0][0] + len(pieces[0][1])
+        fd = self._create(path)
+        size = pieces[0][0] + len(pieces[0][1])
         try:
             if (info := os.fstat(fd)).st_size == size:
                 use = use._replace(reads=max(use.reads, BlockUse.of(info.st_mtime_ns).reads))
@@ -241,7 +259,7 @@ class CacheDisk:
             for offset, piece in pieces:
                 os.lseek(fd, offset, os.SEEK_SET)
                 write_all(fd, (piece,))
-            _record(fd, use)
+            _record_use(fd, use)
             if files.cost(path, os.fstat(fd)) < size:
                 return False
             block.check(os.pread(fd, size, 0), block_id)
@@ -263,7 +281,7 @@ class CacheDisk:
     # for the watchdog
 
     def prepare(self) -> None:
-        """Create the directory, and announce this process's limit. Raises OSError if there can be no such directory."""
+        """Create the directory, and record this process's limit. Raises OSError if the directory cannot be created."""
         self.reopen()
         with contextlib.suppress(OSError):  # `tend` and `put` report it
             self.usage.take(self._root, 0)
@@ -279,7 +297,7 @@ class CacheDisk:
         self._grain_ns = policy.grain_ns(self.usage.limit)
 
     def probe(self) -> bool:
-        """Whether the disk stores a file and returns it. A full one passes, because it can still be read."""
+        """Return whether the disk can write a file and read it back. A full disk passes, because it can still serve reads."""
         path, data = f"{self._root}/{TEMPORARY}{secrets.token_hex(8)}", secrets.token_bytes(files.PAGE_BYTES)
         try:
             self.reopen()
@@ -302,7 +320,7 @@ class CacheDisk:
             self.health.blame(ERROR, f"it fails: {error.strerror}")
 
 
-def _record(file: int | str, use: BlockUse) -> None:
+def _record_use(file: int | str, use: BlockUse) -> None:
     mtime_ns = use.mtime_ns
     try:  # noqa: SIM105  # `suppress` would take a tenth of a hit's time
         os.utime(file, ns=(mtime_ns, mtime_ns))

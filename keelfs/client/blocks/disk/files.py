@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 PIECES: Final = ".pieces"
 TEMPORARY: Final = ".tmp-"
-#: For every file: other users may be able to write the directory.
+#: Every open uses these flags, because other users may have write access to the directory.
 OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
 PAGE_BYTES: Final = 4096
 _ABANDONED_NS: Final = 600 * 10**9
@@ -20,7 +20,7 @@ _OPEN_DIRECTORIES: Final = 16
 _WAITING_MAX: Final = 4096
 _DIRECTORIES_PER_SAMPLE: Final = 64
 
-#: A directory, as the names that lead to it from `blocks`.
+#: A directory, as the components of its path below `blocks`.
 Folder = tuple[str, ...]
 _Listing = Generator[os.DirEntry[str], None, None]
 
@@ -31,7 +31,7 @@ def pages(size: int) -> int:
 
 
 def cost(path: str, info: os.stat_result) -> int:
-    """The bytes that a file takes of the cache's limit."""
+    """Return how many bytes a file counts toward the cache's limit."""
     return info.st_blocks * 512 if path.endswith(PIECES) else pages(info.st_size)
 
 
@@ -44,7 +44,7 @@ def cost_at(path: str) -> int:
 
 
 def unlink(path: str) -> int:
-    """Remove a file and return its cost, or 0 if somebody else has removed it."""
+    """Remove a file and return its cost, or 0 if another process has removed it."""
     try:
         info = os.lstat(path)
         os.unlink(path)
@@ -60,14 +60,19 @@ class FolderCount(NamedTuple):
 
 
 def counts(top: str, after: Folder, now_ns: int, progress: Callable[[], None], folder: Folder = ()) -> Iterator[FolderCount]:
-    """Count the directories that sort after `after`, in order. Removes empty ones, and abandoned temporary files."""
-    path, below, entries, size = os.path.join(top, *folder), [], 0, 0
+    """Yield the totals of each directory that sorts after `after`, in order.
+
+    Empty directories and abandoned temporary files are removed on the way.
+    """
+    path = os.path.join(top, *folder)
+    subfolders = []
+    entries = size = 0
     for entry in _listing(path):
         progress()
         entries += 1
         with contextlib.suppress(FileNotFoundError):
             if entry.is_dir(follow_symlinks=False):
-                below.append((*folder, entry.name))
+                subfolders.append((*folder, entry.name))
             elif folder > after:
                 info = entry.stat(follow_symlinks=False)
                 if entry.name.startswith(TEMPORARY) and abs(now_ns - info.st_mtime_ns) > _ABANDONED_NS:
@@ -79,23 +84,25 @@ def counts(top: str, after: Folder, now_ns: int, progress: Callable[[], None], f
             os.rmdir(path)
     if folder > after:
         yield FolderCount(folder, entries, size)
-    for child in sorted(below):
+    for child in sorted(subfolders):
         if child >= after[: len(child)] and len(child) <= _DEPTH_MAX:
             yield from counts(top, after, now_ns, progress, child)
 
 
 class FileSampler:
-    """Visits all files again and again. The files of one directory are of similar age, so it reads several directories in
-    turns, and chooses them by chance."""
+    """Cycles through all cached files, to sample them for eviction.
 
-    def __init__(self, top: str, chance: random.Random) -> None:
+    The files of one directory are of similar age, so it interleaves several randomly chosen directories.
+    """
+
+    def __init__(self, top: str, rng: random.Random) -> None:
         self._top = top
-        self._chance = chance
+        self._rng = rng
         self._open: deque[_Listing] = deque()
         self._waiting: list[str] = []
 
     def take(self, count: int) -> Iterator[str]:
-        """The paths of up to `count` more files. It ends early after a whole round."""
+        """Yield the paths of up to `count` more files. Stop early after a full pass over the cache."""
         has_restarted = False
         for _ in range(2 * count + _DIRECTORIES_PER_SAMPLE):
             if not self._open and not self._waiting:
@@ -104,7 +111,7 @@ class FileSampler:
                 has_restarted = True
                 self._waiting.append(self._top)
             if self._waiting and len(self._open) < _OPEN_DIRECTORIES:
-                self._open.append(_listing(self._any_waiting()))
+                self._open.append(_listing(self._pop_random_waiting()))
             listing = self._open.popleft()
             if (entry := next(listing, None)) is None:
                 continue
@@ -112,7 +119,7 @@ class FileSampler:
             if entry.is_dir(follow_symlinks=False):
                 self._waiting.append(entry.path)
                 if len(self._waiting) > _WAITING_MAX:
-                    self._any_waiting()  # left for another round
+                    self._pop_random_waiting()  # skip it in this pass
             elif not entry.name.startswith(TEMPORARY):
                 yield entry.path
                 if not (count := count - 1):
@@ -122,8 +129,8 @@ class FileSampler:
         while self._open:
             self._open.pop().close()
 
-    def _any_waiting(self) -> str:
-        return self._waiting.pop(self._chance.randrange(len(self._waiting)))
+    def _pop_random_waiting(self) -> str:
+        return self._waiting.pop(self._rng.randrange(len(self._waiting)))
 
 
 def _listing(path: str) -> _Listing:

@@ -1,4 +1,4 @@
-"""Tells whether a disk hangs or fails. The disk's threads report here, and the watchdog (block_cache.py) asks once a tick.
+"""Detects a disk that hangs or fails. The disk's threads report here, and the watchdog (block_cache.py) polls once per tick.
 
 Time is counted in ticks of the watchdog, so a process that was stopped for a while does not blame its disks.
 """
@@ -47,7 +47,7 @@ class DiskHealth:
             del self._calls[thread]
 
     def progress(self) -> None:
-        """Restart the timeout of this thread's call. A long call does so whenever the disk has answered."""
+        """Restart the timeout of this thread's call. Long calls do this after each completed disk access."""
         if (thread := threading.get_ident()) in self._calls:
             self._calls[thread] = self.ticks
 
@@ -72,7 +72,7 @@ class DiskHealth:
         self._score = 0
 
     def tick(self) -> str:
-        """Why the disk must be taken out, or an empty string."""
+        """Advance by one tick. Return the reason to take the disk out of service, or an empty string."""
         self.ticks += 1
         if self.ticks - min(self._calls.copy().values(), default=self.ticks) >= TIMEOUT_TICKS:
             return "it does not answer"

@@ -1,5 +1,8 @@
-"""Remembers when blocks that the cache has refused or evicted were last read. A hash table in a file, without a lock: a new
-entry overwrites an old one, and a lost or wrong entry costs at most one miss."""
+"""Remembers when the blocks that the cache has refused or evicted were last read.
+
+The history is a hash table in a file, without a lock. A new entry overwrites an old one, and a lost or wrong entry costs at
+most one miss.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +33,8 @@ class ReadHistory:
         hashed, offset = self._place(name)
         with contextlib.suppress(OSError, struct.error):
             with open_fd(self._path, os.O_RDONLY | OPEN_FLAGS) as fd:
-                found, *times = _SLOT.unpack(os.pread(fd, _SLOT.size, offset))
-            if found == hashed:
+                stored_hash, *times = _SLOT.unpack(os.pread(fd, _SLOT.size, offset))
+            if stored_hash == hashed:
                 return Past(*times)
         return Past()
 

@@ -1,9 +1,10 @@
-"""Decides which block a full cache gives up for a new one, if any. Pure logic; times are nanoseconds since the epoch.
+"""Decides which block, if any, a full cache evicts for a new one. Pure logic; times are nanoseconds since the epoch.
 
 - A block that is read for the first time replaces only one that has expired. So a scan does not evict the working set.
 - A block that was read before replaces only one that has not been used since then. So a new working set gets in, and a data
   set that is larger than the cache does not evict the blocks that the same epoch still needs.
-- If that other block was reused and has not expired, it takes two such earlier reads. With shuffled epochs, one is mere chance.
+- If the victim was reused and has not expired, the new block needs two such earlier reads. With shuffled epochs, a single one
+  can be a coincidence.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from typing import Final, NamedTuple
 
 SECOND_NS: Final = 10**9
 REUSED: Final = 2
-#: A block expires this long after its last use, by its number of reads.
+#: How long after its last use a block expires, indexed by its number of reads.
 KEPT_NS: Final = (600 * SECOND_NS, 600 * SECOND_NS, 6 * 3600 * SECOND_NS)
 _POOL_MAX: Final = 2048
-#: The last three digits of a modification time, by the number of reads. All other digits mean one read.
+#: The last three digits of a file's mtime encode its number of reads, which is the index here. Any other digits mean one read.
 _MARKS: Final = (1, 0, 2)
 _READS: Final = {mark: reads for reads, mark in enumerate(_MARKS)}
 
@@ -49,7 +50,7 @@ class BlockUse(NamedTuple):
 
 
 class Past(NamedTuple):
-    """The last two reads of a block that is not cached. 0: unknown."""
+    """The times of the last two reads of a block that is not cached, or 0 if unknown."""
 
     last_ns: int = 0
     earlier_ns: int = 0
@@ -67,15 +68,20 @@ class Candidate(NamedTuple):
 
 
 def grain_ns(limit_bytes: int) -> int:
-    """The time within which reads of a block count as one. Recording one costs a write, and a large cache changes slowly."""
+    """Return the interval within which reads of a block count as one.
+
+    Recording a read costs a write. A large cache changes slowly, so it can use a longer interval.
+    """
     return min(max(limit_bytes // (10 << 30), 1), 60) * SECOND_NS
 
 
-def first_use(demand: OfferReason, past: Past, now_ns: int) -> BlockUse:
+def first_use(reason: OfferReason, past: Past, now_ns: int) -> BlockUse:
     """The initial record of use for a block that enters the cache."""
-    if demand is OfferReason.WRITTEN:
+    if reason is OfferReason.WRITTEN:
         return BlockUse(now_ns - KEPT_NS[0], 0)
-    return BlockUse(now_ns, REUSED if demand is OfferReason.WARMED else bool(past.last_ns) + (demand is OfferReason.READ))
+    if reason is OfferReason.WARMED:
+        return BlockUse(now_ns, REUSED)
+    return BlockUse(now_ns, bool(past.last_ns) + (reason is OfferReason.READ))
 
 
 def after_read(use: BlockUse, now_ns: int, grain_ns: int) -> BlockUse | None:
@@ -85,43 +91,45 @@ def after_read(use: BlockUse, now_ns: int, grain_ns: int) -> BlockUse | None:
     return BlockUse(now_ns, min(use.reads + 1, REUSED))
 
 
-def victim(oldest: Iterable[Candidate], demand: OfferReason, past: Past, now_ns: int, grain_ns: int) -> Candidate | None:
-    """The block to evict, or None if the new one stays out."""
+def victim(oldest: Iterable[Candidate], reason: OfferReason, past: Past, now_ns: int, grain_ns: int) -> Candidate | None:
+    """Choose the block to evict. Return None if the new block should not be admitted."""
 
-    def gives_way(one: Candidate) -> bool:
-        if demand in (OfferReason.WARMED, OfferReason.WRITTEN):
-            return demand is OfferReason.WARMED
-        has_expired = _expiry_ns(one) <= now_ns
+    def is_evictable(candidate: Candidate) -> bool:
+        if reason in (OfferReason.WARMED, OfferReason.WRITTEN):
+            return reason is OfferReason.WARMED
+        has_expired = _expiry_ns(candidate) <= now_ns
         if not past.last_ns:
             return has_expired
-        read_ns = past.last_ns if has_expired or one.use.reads < REUSED else past.earlier_ns
-        return one.use.at_ns + grain_ns <= read_ns and past.last_ns <= now_ns - grain_ns
+        read_ns = past.last_ns if has_expired or candidate.use.reads < REUSED else past.earlier_ns
+        return candidate.use.at_ns + grain_ns <= read_ns and past.last_ns <= now_ns - grain_ns
 
-    return min(filter(gives_way, oldest), key=_expiry_ns, default=None)
+    return min(filter(is_evictable, oldest), key=_expiry_ns, default=None)
 
 
-def _expiry_ns(one: Candidate) -> int:
-    return one.use.at_ns + KEPT_NS[one.use.reads]
+def _expiry_ns(candidate: Candidate) -> int:
+    return candidate.use.at_ns + KEPT_NS[candidate.use.reads]
 
 
 class EvictionPool:
-    """The least recently used of the files that were sampled. Those that were reused are listed apart."""
+    """The least recently used of the sampled files. Reused files have a separate list."""
 
     def __init__(self) -> None:
         self._lists: tuple[list[Candidate], list[Candidate]] = ([], [])
 
-    def offer(self, one: Candidate) -> None:
-        known = self._lists[one.use.reads == REUSED]
-        at = bisect_left(known, one)
-        if known[at : at + 1] != [one]:
-            known.insert(at, one)
-            del known[_POOL_MAX:]
+    def offer(self, candidate: Candidate) -> None:
+        candidates = self._lists[candidate.use.reads == REUSED]
+        index = bisect_left(candidates, candidate)
+        if candidates[index : index + 1] != [candidate]:
+            candidates.insert(index, candidate)
+            del candidates[_POOL_MAX:]
 
     def oldest(self, look_up: Callable[[str], Candidate | None]) -> list[Candidate]:
-        """The first of each list. `look_up` returns a file's present state, or None if it is no longer a candidate."""
-        for known in self._lists:
-            while known and (found := look_up(known[0].path)) != known[0]:
-                del known[0]
-                if found is not None:
-                    self.offer(found)
-        return [known[0] for known in self._lists if known]
+        """Return the oldest file of each list. `look_up` returns a file's current state, or None if it is no longer a
+        candidate.
+        """
+        for candidates in self._lists:
+            while candidates and (current := look_up(candidates[0].path)) != candidates[0]:
+                del candidates[0]
+                if current is not None:
+                    self.offer(current)
+        return [candidates[0] for candidates in self._lists if candidates]

@@ -12,12 +12,13 @@ from keelfs.base.local_files import open_fd
 
 
 class PrivateDirectory:
-    """Keeps a directory open. `path` leads to the one that `reopen` has last checked, whatever has its name now."""
+    """Keeps a directory open. `path` resolves to the directory that `reopen` last checked, even if that has been replaced."""
 
     def __init__(self, name: Path) -> None:
         self._name = name
         self._fd = os.open(os.devnull, os.O_PATH)
-        weakref.finalize(self, os.close, self._fd).atexit = False  # not earlier: a thread that hangs may still use the path
+        # Close the descriptor only at garbage collection, because a hung thread may still use the path.
+        weakref.finalize(self, os.close, self._fd).atexit = False
         self.path = Path(f"/proc/self/fd/{self._fd}")
 
     def reopen(self) -> None:
@@ -25,6 +26,6 @@ class PrivateDirectory:
         with contextlib.suppress(FileExistsError):
             self._name.mkdir(mode=0o700)
         with open_fd(self._name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW) as fd:
-            if (found := os.fstat(fd)).st_uid != os.geteuid() or found.st_mode & 0o077:
+            if (info := os.fstat(fd)).st_uid != os.geteuid() or info.st_mode & 0o077:
                 raise PermissionError(errno.EACCES, "another user has access to the directory")
             os.dup2(fd, self._fd, inheritable=False)

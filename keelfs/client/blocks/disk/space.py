@@ -25,21 +25,21 @@ _SEARCH_ROUNDS: Final = 64
 _SEARCH_PAUSE_NS: Final = 60 * SECOND_NS
 _POLL_S: Final = 0.002
 _EVICTIONS_PER_TICK: Final = 4096
-#: A file from so far in the future was written under a wrong clock, and would never be the oldest.
+#: An mtime this far in the future comes from a wrong clock. If it were trusted, the file would never be evicted.
 _FUTURE_NS: Final = 3600 * SECOND_NS
 
 _log = get_logger(__name__)
 
 
 class Shortage(NamedTuple):
-    """How much a disk lacks of its free share. A negative number is a surplus."""
+    """How far a disk is below the share that should stay free. A negative number is a surplus."""
 
     size: int
     inodes: int
 
 
 def shortage(directory: str | os.PathLike[str], free_share: float) -> Shortage:
-    """The bytes and inodes that the disk lacks of `free_share`, measured as the kubelet does. Raises OSError."""
+    """Return how many bytes and inodes the disk is short of `free_share`, measured as the kubelet does. Raises OSError."""
     info = os.statvfs(directory)
     size = (math.ceil(free_share * info.f_blocks) - info.f_bavail) * info.f_frsize
     inodes = math.ceil(free_share * info.f_files) - info.f_favail
@@ -47,7 +47,10 @@ def shortage(directory: str | os.PathLike[str], free_share: float) -> Shortage:
 
 
 class CacheSpace:
-    """Evicts from a cache directory. Thread-safe; raises OSError. `is_full`: space is short, and nothing can be evicted."""
+    """Admits files to a cache directory, and evicts others. Methods are thread-safe, and raise OSError.
+
+    `is_full` is true while the disk is short of space and nothing can be evicted.
+    """
 
     def __init__(
         self, directory: str, free_share: float, usage: CacheUsage, health: DiskHealth, now_ns: Callable[[], int]
@@ -65,16 +68,18 @@ class CacheSpace:
         self._sampler = files.FileSampler(self._top, random.Random())
         self._searched_ns = 0
         self._has_pins = False
-        self._found_none = False  # the last block stayed out because no file could be evicted
+        self._found_none = False  # the last block was refused because no file could be evicted
         self._refused_bytes = 0
         self._writing: set[str] = set()
 
     @contextlib.contextmanager
-    def admitting(self, path: str, size: int, demand: OfferReason, part: str = "") -> Iterator[BlockUse | None]:
-        """Make room for `size` more bytes of a file, and add them to the usage. Write them within the context. It gives the
-        file's first use, or None if the file stays out. `part` tells apart the pieces of one file."""
+    def admitting(self, path: str, size: int, reason: OfferReason, part: str = "") -> Iterator[BlockUse | None]:
+        """Make room for `size` more bytes of a file, and add them to the usage. The caller writes them inside the context.
+
+        Yields the file's initial record of use, or None if it is not admitted. `part` distinguishes the pieces of one file.
+        """
         with self._health.holding(self._lock):
-            if (use := self._admit(path, size, demand, part)) is not None:
+            if (use := self._admit(path, size, reason, part)) is not None:
                 self._writing.add(path)
         try:
             yield use
@@ -92,14 +97,14 @@ class CacheSpace:
         self.is_full, self._refused_bytes = True, size
 
     def shrink(self) -> None:
-        """Evict some of what exceeds the limit, or of what others need of the disk."""
-        lacks = shortage(self._directory, self._free_share)
-        if self.is_full and lacks.size + self._refused_bytes <= 0 and lacks.inodes < 0:
+        """Evict a bounded number of files while the cache exceeds its limit, or the disk has too little free space."""
+        deficit = shortage(self._directory, self._free_share)
+        if self.is_full and deficit.size + self._refused_bytes <= 0 and deficit.inodes < 0:
             self.is_full = False
             _log.info("the disk of the block cache has room again", directory=self._directory)
-        size, inodes = lacks
+        size, inodes = deficit
         for _ in range(_EVICTIONS_PER_TICK):
-            with self._health.holding(self._lock):  # each time anew, so that new blocks need not wait
+            with self._health.holding(self._lock):  # lock per eviction, so that new blocks need not wait
                 if self._usage.excess() <= 0 and size <= 0 and inodes <= 0:
                     return
                 if (victim := policy.victim(self._oldest(), OfferReason.WARMED, Past(), 0, 0)) is None:
@@ -111,33 +116,36 @@ class CacheSpace:
         with self._lock:
             self._sampler.close()
 
-    def _admit(self, path: str, size: int, demand: OfferReason, part: str) -> BlockUse | None:
+    def _admit(self, path: str, size: int, reason: OfferReason, part: str) -> BlockUse | None:
         missing = self._usage.take(path, size)
-        lacks = shortage(self._directory, self._free_share)
+        deficit = shortage(self._directory, self._free_share)
         if not missing:
-            if size <= 0 or (lacks.size + size <= 0 and lacks.inodes < 0):
+            if size <= 0 or (deficit.size + size <= 0 and deficit.inodes < 0):
                 self._found_none = False
-                return policy.first_use(demand, Past(), self._now_ns())
+                return policy.first_use(reason, Past(), self._now_ns())
             self._usage.add((path, -size))
-        if demand is OfferReason.WRITTEN or size > self._usage.limit:
+        if reason is OfferReason.WRITTEN or size > self._usage.limit:
             return None
-        if demand is not OfferReason.WARMED and self._is_still_all_pinned():
+        if reason is not OfferReason.WARMED and self._is_still_all_pinned():
             if not missing:
                 self.ran_out(size)
             return None
-        if not (oldest := self._oldest()) and missing:  # somebody has removed the files
+        if not (oldest := self._oldest()) and missing:  # another program has removed the files
             self._usage.sweep(at_once=True)
             missing = self._usage.used + size - self._usage.limit
-        # A block makes room only for itself. If more must go, `shrink` sees to that.
-        needed = min(max(missing, lacks.size + size, int(lacks.inodes >= 0)), size)
-        use = self._replace(oldest, path, part, size, needed, demand)
+        # A block makes room only for itself. `shrink` evicts any further excess.
+        needed = min(max(missing, deficit.size + size, int(deficit.inodes >= 0)), size)
+        use = self._replace(oldest, path, part, size, needed, reason)
         self._found_none = use is None and not oldest
-        if use is None and not oldest and (lacks.size + size > 0 or lacks.inodes >= 0):
+        if use is None and not oldest and (deficit.size + size > 0 or deficit.inodes >= 0):
             self.ran_out(size)
         return use
 
     def _is_still_all_pinned(self) -> bool:
-        """Whether a small sample confirms the last search. Repeating that and the sweep would visit thousands of files."""
+        """Return whether the last search found nothing to evict, and a small new sample has only pinned files.
+
+        This avoids repeating the search and the sweep, which would visit thousands of files.
+        """
         if not self._found_none or abs(self._now_ns() - self._searched_ns) >= _SEARCH_PAUSE_NS:
             return False
         paths = list(self._sampler.take(_SAMPLES_PER_VICTIM))
@@ -147,17 +155,19 @@ class CacheSpace:
         return self._has_pins and os.path.isdir(self._pins + path[len(self._top) :])
 
     def _replace(
-        self, oldest: list[Candidate], path: str, part: str, size: int, needed: int, demand: OfferReason
+        self, oldest: list[Candidate], path: str, part: str, size: int, needed: int, reason: OfferReason
     ) -> BlockUse | None:
         name = path[len(self._top) :] + part
-        history, now_ns, grain_ns = self._history(), self._now_ns(), policy.grain_ns(self._usage.limit)
+        history = self._history()
+        now_ns = self._now_ns()
+        grain_ns = policy.grain_ns(self._usage.limit)
         past = history.past(name)
         changes: list[tuple[str, int]] = []
         try:
             while needed > 0:
                 oldest = self._oldest() if changes else oldest
-                if (victim := policy.victim(oldest, demand, past, now_ns, grain_ns)) is None:
-                    if oldest and demand is OfferReason.READ:
+                if (victim := policy.victim(oldest, reason, past, now_ns, grain_ns)) is None:
+                    if oldest and reason is OfferReason.READ:
                         history.note(name, past.after_miss(now_ns, grain_ns))
                     return None
                 changes.append((victim.path, -self._evict(victim)))
@@ -165,7 +175,7 @@ class CacheSpace:
             changes.append((path, size))
         finally:
             self._usage.add(*changes)
-        return policy.first_use(demand, past, now_ns)
+        return policy.first_use(reason, past, now_ns)
 
     def _evict(self, victim: Candidate) -> int:
         freed = files.unlink(victim.path)
@@ -180,7 +190,7 @@ class CacheSpace:
         return ReadHistory(f"{self._directory}/history", self._usage.limit)
 
     def _oldest(self) -> list[Candidate]:
-        """The candidates for eviction. If there are none but files being written, as in a small cache, wait for those."""
+        """Return the candidates for eviction. If all files are still being written, as in a small cache, wait for them."""
         was_writing = bool(self._writing)
         if (oldest := self._sampled()) or not was_writing:
             return oldest
@@ -194,10 +204,11 @@ class CacheSpace:
         if abs(self._now_ns() - self._searched_ns) < _SEARCH_PAUSE_NS:
             counts = [_SAMPLES_PER_VICTIM, _SAMPLES_AT_FIRST]
         else:
-            counts, self._searched_ns = [_SAMPLES_AT_FIRST] * _SEARCH_ROUNDS, self._now_ns()
+            counts = [_SAMPLES_AT_FIRST] * _SEARCH_ROUNDS
+            self._searched_ns = self._now_ns()
         for count in counts:
-            for one in filter(None, map(self._candidate, self._sampler.take(count))):
-                self._pool.offer(one)
+            for candidate in filter(None, map(self._candidate, self._sampler.take(count))):
+                self._pool.offer(candidate)
             if oldest := self._pool.oldest(self._candidate):
                 return oldest
         return []

@@ -1,10 +1,11 @@
 """The size and the limit of a cache directory, in one small file that all its processes update under flock(2).
 
 The size is an estimate. A process adds a file's bytes before it writes them, so a crash leaves the size too large. A slow sweep
-counts the files and corrects it. The sweep's position is in the record, so any process takes the next step, however short it
-lives. A missing or damaged record starts a sweep.
+counts the files and corrects it. The sweep's position is in the record, so even a short-lived process can take the next step. A
+missing or damaged record starts a sweep.
 
-The largest limit counts. Only the mountpoint that has set it can lower it at once; others can after a week without it.
+The largest limit of all processes applies. Only the mountpoint that has set it can lower it at once. Others can lower it when
+it has not been renewed for a week.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ from keelfs.client.blocks.disk.policy import SECOND_NS
 NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 LIMIT_KEPT_NS: Final = 7 * 24 * 3600 * SECOND_NS
 _RENEW_NS: Final = 60 * SECOND_NS
-#: A lower limit evicts only after this time, in which a running process with a larger one raises it again.
-_OBJECTION_NS: Final = 10 * SECOND_NS
+#: A lowered limit causes evictions only after this delay, so that a running process with a larger limit can restore it first.
+_SHRINK_DELAY_NS: Final = 10 * SECOND_NS
 _STEP_ENTRIES: Final = 10_000  # about 50 ms
 _STEP_PAUSE_NS: Final = SECOND_NS // 2
 _SWEEP_PAUSE_NS: Final = 60 * SECOND_NS  # also the time after which another process repeats an unfinished step
@@ -45,7 +46,7 @@ _NUMBERS: Final = struct.Struct("<8qH")  # the last is the length of the positio
 class _Record:
     used: int = 0
     limit: int = 0
-    owner: int = 0  # of the limit
+    owner: int = 0  # a hash of the mountpoint that has set the limit
     set_ns: int = 0  # when the limit got its value
     renewed_ns: int = 0
     due_ns: int = 0  # the sweep's next step
@@ -77,8 +78,10 @@ class _Record:
 
 
 class CacheUsage:
-    """A cache directory's size and limit. Thread-safe. Calls raise OSError. `owner` names the mountpoint, if there is one. The
-    attributes `used` and `limit` are as of the last call."""
+    """A cache directory's size and limit. Methods are thread-safe, and raise OSError.
+
+    `owner` names the mountpoint, if there is one. The attributes `used` and `limit` are as of the last call.
+    """
 
     def __init__(self, directory: str, limit: int, owner: str, health: DiskHealth, now_ns: Callable[[], int]) -> None:
         self.used = 0
@@ -90,12 +93,12 @@ class CacheUsage:
         self._now_ns = now_ns
         self._lock = threading.Lock()
         self._has_asserted_limit = False
-        self._is_saved = False  # the last call's changes
+        self._is_saved = False  # whether the last call's changes were written to the file
         self._unsaved = 0  # bytes
         self._tries = _LOCK_TRIES
 
     def take(self, path: str, size: int) -> int:
-        """Add `size` bytes for a file if they fit. Otherwise returns how many are missing."""
+        """Add `size` bytes for a file and return 0, if they fit. Otherwise return the number of bytes over the limit."""
         with self._record(creates=True) as record:
             missing = max(record.used + size - record.limit, 0) if size > 0 else 0
             if not missing:
@@ -103,7 +106,7 @@ class CacheUsage:
         return missing
 
     def add(self, *changes: tuple[str, int]) -> None:
-        """Record that the files at these paths have grown or shrunk by so many bytes."""
+        """Record changes in the size of files, as pairs of a path and a difference in bytes."""
         if any(size for _, size in changes):
             with self._record() as record:
                 for path, size in changes:
@@ -112,7 +115,7 @@ class CacheUsage:
     def excess(self) -> int:
         """The bytes that must be evicted to meet the limit."""
         with self._record() as record:
-            return record.used - record.limit if abs(self._now_ns() - record.set_ns) >= _OBJECTION_NS else 0
+            return record.used - record.limit if abs(self._now_ns() - record.set_ns) >= _SHRINK_DELAY_NS else 0
 
     def sweep(self, *, at_once: bool = False) -> None:
         """Take the sweep's next step if it is due."""
@@ -122,20 +125,24 @@ class CacheUsage:
                 return
             record.due_ns = now_ns + _SWEEP_PAUSE_NS
         if not self._is_saved and not at_once:
-            return  # every tick would repeat this step
+            return  # the progress cannot be saved, so every tick would repeat this step
         position: Folder = ()
         entries = size = 0
         for count in files.counts(self._top, start, now_ns, self._health.progress):
-            entries, size = entries + count.entries + 1, size + count.size
+            entries += count.entries + 1
+            size += count.size
             if entries >= _STEP_ENTRIES:
                 position = count.folder
                 break
         with self._record() as record:
             if record.position != start:
                 return  # another process was faster
-            record.position, record.counted, record.entries = position, record.counted + size, record.entries + entries
+            record.position = position
+            record.counted += size
+            record.entries += entries
             if position:
-                record.used, pause_ns = max(record.used, record.counted), _STEP_PAUSE_NS
+                record.used = max(record.used, record.counted)
+                pause_ns = _STEP_PAUSE_NS
             else:
                 pause_ns = min(max(record.entries * _PAUSE_PER_ENTRY_NS, _SWEEP_PAUSE_NS), _PAUSE_MAX_NS)
                 record.used, record.counted, record.entries = max(record.counted, 0), 0, 0
@@ -155,22 +162,23 @@ class CacheUsage:
             else:
                 stack.callback(os.close, fd)
                 stack.callback(fcntl.flock, fd, fcntl.LOCK_UN)  # closing is not enough after a fork
-                is_locked, data = self._flock(fd), os.pread(fd, files.PAGE_BYTES, 0)
+                is_locked = self._flock(fd)
+                data = os.pread(fd, files.PAGE_BYTES, 0)
             record = _Record.decode(data)
             if is_empty and not data:
                 record.due_ns = self._now_ns() + _SWEEP_PAUSE_NS
-            saved = record.used
-            record.used = max(saved + self._unsaved, 0)
+            saved_bytes = record.used
+            record.used = max(saved_bytes + self._unsaved, 0)
             self._assert_limit(record)
             yield record
-            self.used, self.limit, self._unsaved = record.used, record.limit, record.used - saved
-            changed = record.encode()
-            self._is_saved = fd is not None and is_locked and (data.startswith(changed) or _save(fd, changed))
+            self.used, self.limit, self._unsaved = record.used, record.limit, record.used - saved_bytes
+            encoded = record.encode()
+            self._is_saved = fd is not None and is_locked and (data.startswith(encoded) or _save(fd, encoded))
             if self._is_saved:
                 self._unsaved, self._has_asserted_limit = 0, True
 
     def _open(self, creates: bool) -> tuple[int | None, bool]:
-        """The descriptor, and whether the directory is known to have no blocks."""
+        """Open the usage file. Return its descriptor or None, and whether the directory is known to have no blocks."""
         path = f"{self._directory}/usage"
         try:
             return os.open(path, os.O_RDWR | files.OPEN_FLAGS), False
@@ -196,17 +204,17 @@ class CacheUsage:
         return False
 
     def _assert_limit(self, record: _Record) -> None:
-        now_ns, own = self._now_ns(), self._own_limit
+        now_ns, own_limit = self._now_ns(), self._own_limit
         age_ns = abs(now_ns - record.renewed_ns)
         is_remount = not self._has_asserted_limit and 0 != self._owner == record.owner
-        if own > record.limit or (own < record.limit and (is_remount or age_ns > LIMIT_KEPT_NS)):
-            record.limit, record.owner, record.set_ns, record.renewed_ns = own, self._owner, now_ns, now_ns
-        elif own == record.limit and (age_ns > _RENEW_NS or not self._has_asserted_limit):
+        if own_limit > record.limit or (own_limit < record.limit and (is_remount or age_ns > LIMIT_KEPT_NS)):
+            record.limit, record.owner, record.set_ns, record.renewed_ns = own_limit, self._owner, now_ns, now_ns
+        elif own_limit == record.limit and (age_ns > _RENEW_NS or not self._has_asserted_limit):
             record.owner, record.renewed_ns = self._owner or record.owner, now_ns
 
 
 def _save(fd: int, data: bytes) -> bool:
-    """Write the record, and return whether it fitted: a full disk must not prevent eviction."""
+    """Write the record. If the disk is full, return False instead of raising, so that eviction still works."""
     try:
         return os.pwrite(fd, data, 0) == len(data)
     except OSError as error:
