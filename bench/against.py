@@ -1,8 +1,8 @@
-"""Compares the CPU time of changes of names with that of another checkout: `python -m bench.against CHECKOUT`.
+"""Compares the CPU time of namespace operations with another checkout: `python -m bench.against CHECKOUT`.
 
-Each checkout runs three nodes and two mounts, and they take turns with 16 threads of mdload.c. A figure is the CPU time of all
-these processes for one operation, until the followers have applied it and written their checkpoints, without what they use
-while they are idle.
+Each checkout runs three nodes and two mounts, and the two are loaded alternately by 16 threads of mdload.c. The result is the
+CPU time of the nodes and mounts per operation, minus their idle use. It includes the time that the followers need to apply the
+operations and write their checkpoints.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _HEAD: Final = "| operation | there, µs | here, µs | ratio | range | goal |\n"
 
 
 class Running(NamedTuple):
-    home: Path  # with a mount for each option
+    home: Path  # contains one mountpoint per option
     pids: list[int]
 
 
@@ -51,7 +51,8 @@ def started(checkout: Path) -> Iterator[Running]:
         stack.enter_context(cluster)
         stack.callback(stop, [cluster])
         assert cluster.stdout is not None
-        url, pids = cluster.stdout.readline().decode().strip().rsplit("/", 1)[0], list[int]()
+        url = cluster.stdout.readline().decode().strip().rsplit("/", 1)[0]
+        pids: list[int] = []
         for option in ("async", "dirsync"):
             run([*keelfs, "format", f"{url}/{option}", f"--store=file://{home}/{option}.objects", "--trash-days=1"])
             (home / option).mkdir()
@@ -75,30 +76,36 @@ def main() -> None:
     parser.add_argument("checkout", type=Path)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--files", type=int, default=400, help="for each thread")
-    either = parser.add_mutually_exclusive_group()  # the recorded table needs all rows
-    either.add_argument("--durable", action="store_true", help="only the durable create")
-    either.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
+    exclusive = parser.add_mutually_exclusive_group()  # the recorded table needs all rows
+    exclusive.add_argument("--durable", action="store_true", help="only the durable create")
+    exclusive.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args()
     phases = PHASES[-1:] if options.durable else PHASES
     times_us: dict[tuple[str, str, int], list[float]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
-        systems = [stack.enter_context(started(one.resolve())) for one in (options.checkout, Path(__file__).parent.parent)]
+        systems = [
+            stack.enter_context(started(checkout.resolve())) for checkout in (options.checkout, Path(__file__).parent.parent)
+        ]
         program = str(build(systems[0].home))
         time.sleep(2 * _SETTLE_S)
         idle = [used_s(system, ["sleep", str(_SETTLE_S)], 0) / (2 * _SETTLE_S) for system in systems]
         for turn in range(options.rounds):
             for phase, option, _ in phases:
                 files = options.files // (4 if option == "dirsync" else 1)
-                for at in (turn % 2, 1 - turn % 2):
-                    os.makedirs(place := systems[at].home / option / str(turn), exist_ok=True)
-                    seconds = used_s(systems[at], [program, str(place), str(THREADS), str(files), phase], idle[at])
-                    times_us[phase, option, at].append(seconds * 1e6 / (THREADS * files))
+                for side in (turn % 2, 1 - turn % 2):
+                    directory = systems[side].home / option / str(turn)
+                    os.makedirs(directory, exist_ok=True)
+                    seconds = used_s(systems[side], [program, str(directory), str(THREADS), str(files), phase], idle[side])
+                    times_us[phase, option, side].append(seconds * 1e6 / (THREADS * files))
     rows = [_HEAD]
     for phase, option, goal in phases:
-        there, here = times_us[phase, option, 0], times_us[phase, option, 1]
-        ratios = [new / old for old, new in zip(there, here, strict=True)]
-        figures = f"{statistics.median(there):.0f} | {statistics.median(here):.0f} | {statistics.median(ratios):.2f}"
-        name, spread = phase + ", durable" * (option == "dirsync"), f"{min(ratios):.2f} to {max(ratios):.2f}"
+        baseline_us, current_us = times_us[phase, option, 0], times_us[phase, option, 1]
+        ratios = [new / old for old, new in zip(baseline_us, current_us, strict=True)]
+        figures = (
+            f"{statistics.median(baseline_us):.0f} | {statistics.median(current_us):.0f} | {statistics.median(ratios):.2f}"
+        )
+        name = f"{phase}, durable" if option == "dirsync" else phase
+        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
         rows.append(f"| {name} | {figures} | {spread} | {goal} |")
     print(table := "\n".join(rows))
     if options.record:

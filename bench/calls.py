@@ -1,4 +1,4 @@
-"""The Python calls that a single server makes for a lone request: `python -m bench.calls`.
+"""Counts the Python calls that a single server makes for one unbatched request: `python -m bench.calls`.
 
 Unlike a time, this count hardly depends on the machine. It covers KeelFS's functions on the event loop's thread, including
 comprehensions and each resumption of a generator. The client has no lease, and runs in another thread.
@@ -33,7 +33,7 @@ _WARM_UP, _COUNTED = 600, 100
 
 
 async def measure(home: Path) -> dict[str, Counter[str]]:
-    """For a create and a lookup: the calls of _COUNTED requests, by function."""
+    """Count the calls of each function during _COUNTED creates, and during _COUNTED lookups."""
     listen, admin = [f"127.0.0.1:{port}" for port in free_ports(2, 2)]
     server = Server(ServerConfig(data_dir=home, listen=listen, admin=admin, reserve_bytes=0))
     calls: Counter[str] = Counter()
@@ -43,7 +43,7 @@ async def measure(home: Path) -> dict[str, Counter[str]]:
             calls[f"{frame.f_code.co_filename.removeprefix(_PACKAGE)}:{frame.f_code.co_qualname}"] += 1
 
     async def ask() -> dict[str, Counter[str]]:
-        found = {}
+        calls_by_op = {}
         with contextlib.closing(await Session.attach(listen, "calls", None)) as session:
             for name in ("create", "lookup"):
                 op = OPS[name]
@@ -51,8 +51,8 @@ async def measure(home: Path) -> dict[str, Counter[str]]:
                     if number == _WARM_UP:
                         calls.clear()
                     await session.ask(op.request(session.root, number), change=op.change)
-                found[name] = calls.copy()
-        return found
+                calls_by_op[name] = calls.copy()
+        return calls_by_op
 
     try:
         await server.start()
@@ -71,14 +71,15 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.calls", description=__doc__)
     parser.add_argument("--functions", action="store_true", help="list the calls of each function")
     options = parser.parse_args(argv)
-    # Counting slows the server down. It would sample more requests for its statistics, and take each change for a costly one.
+    # Profiling slows the server down. Without these patches it would sample more requests for its statistics, and treat every
+    # change as expensive.
     with (
         tempfile.TemporaryDirectory() as home,
         mock.patch.object(leader_activity, "PERIOD_S", 1e6),
         mock.patch.object(stepwise, "ORDINARY_S", 1e3),
     ):
-        found = asyncio.run(measure(Path(home)))
-    for name, calls in found.items():
+        calls_by_op = asyncio.run(measure(Path(home)))
+    for name, calls in calls_by_op.items():
         print(f"{name}: {calls.total() / _COUNTED:.0f} calls")
         for function, number in sorted(calls.items()) if options.functions else ():
             print(f"{number / _COUNTED:8.2f} {function}")

@@ -14,8 +14,10 @@ _PERIOD_US: Final = 100_000
 
 @contextmanager
 def cgroup(name: str, *, v1: Mapping[str, str], v2: Mapping[str, str]) -> Iterator[Callable[[int], None]]:
-    """`v1`, `v2`: the text for each of that version's files. Yields a function that moves a process into the group; 0 is the
-    caller. Those processes must end before the context does."""
+    """Create a cgroup, and yield a function that moves a process into it. PID 0 means the calling process.
+
+    `v1` and `v2` map control files to their contents, for each cgroup version. The processes must exit before the context does.
+    """
     name = f"keelfs-bench-{os.getpid()}-{name}"
     if (_ROOT / "cgroup.controllers").exists():
         (_ROOT / "cgroup.subtree_control").write_text(" ".join(f"+{file.partition('.')[0]}" for file in v2))
@@ -38,7 +40,7 @@ def cgroup(name: str, *, v1: Mapping[str, str], v2: Mapping[str, str]) -> Iterat
 
 
 def cpu_quota(name: str, share: float) -> AbstractContextManager[Callable[[int], None]]:
-    """A `cgroup` with this share of a core."""
+    """Create a `cgroup` that is limited to this fraction of a core."""
     quota_us = round(share * _PERIOD_US)
     v1 = {"cpu.cfs_period_us": f"{_PERIOD_US}", "cpu.cfs_quota_us": f"{quota_us}"}
     return cgroup(name, v1=v1, v2={"cpu.max": f"{quota_us} {_PERIOD_US}"})

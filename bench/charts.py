@@ -1,4 +1,4 @@
-"""The charts of the documents, as SVG. The same figures give the same bytes, so a chart changes only with a measurement."""
+"""Draws the documentation's charts as SVG. The output is deterministic, so a chart changes only when its data does."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 from matplotlib.ticker import LogLocator
 
-_COLOURS: Final = ("#1f6fb5", "#8fbce0")
-_LINE_COLOURS: Final = ("#1f6fb5", "#d9822b", "#2e8b6b")
+_COLORS: Final = ("#1f6fb5", "#8fbce0")
+_LINE_COLORS: Final = ("#1f6fb5", "#d9822b", "#2e8b6b")
 
 
 def _stable_svg() -> AbstractContextManager[None]:
@@ -22,7 +22,10 @@ def _stable_svg() -> AbstractContextManager[None]:
 
 
 def draw_ratios(file: Path, title: str, series: Mapping[str, Mapping[str, float]]) -> None:
-    """Draw speed ratios as bars, with a line at 1. `series`: legend -> row -> ratio; one or two, with the same rows."""
+    """Draw speed ratios as bars, with a line at 1.
+
+    `series` maps legend -> row -> ratio. There may be one or two series, with the same rows.
+    """
     rows = list(next(iter(series.values())))
     thickness = 0.8 / len(series)
     with _stable_svg():
@@ -30,10 +33,10 @@ def draw_ratios(file: Path, title: str, series: Mapping[str, Mapping[str, float]
         axes = figure.subplots()
         legend = []
         for number, (name, ratios) in enumerate(series.items()):
-            places = [row + (number + 0.5) * thickness - 0.4 for row in range(len(rows))]
-            bars = axes.barh(places, [ratios[row] for row in rows], thickness, color=_COLOURS[number])
+            positions = [row + (number + 0.5) * thickness - 0.4 for row in range(len(rows))]
+            bars = axes.barh(positions, [ratios[row] for row in rows], thickness, color=_COLORS[number])
             axes.bar_label(bars, fmt="{:.1f}\N{MULTIPLICATION SIGN}", padding=3, fontsize=9)
-            legend.append(Patch(color=_COLOURS[number], label=name))
+            legend.append(Patch(color=_COLORS[number], label=name))
         line = axes.axvline(1, color="#555555", linestyle=":", linewidth=1, label="equal speed", zorder=0)
         axes.set_yticks(range(len(rows)), rows)
         axes.invert_yaxis()
@@ -45,16 +48,19 @@ def draw_ratios(file: Path, title: str, series: Mapping[str, Mapping[str, float]
 
 
 def draw_growth(file: Path, title: str, panels: Mapping[str, Mapping[str, Mapping[int, float]]]) -> None:
-    """Draw costs against nodes, on logarithmic axes. `panels`: title -> legend -> nodes -> cost, with the same legends."""
+    """Draw cost against the number of nodes, on logarithmic axes.
+
+    `panels` maps title -> legend -> nodes -> cost. All panels must have the same legends.
+    """
     with _stable_svg():
         figure = Figure(figsize=(8.5, 4), layout="constrained")
         for axes, (name, series) in zip(figure.subplots(1, len(panels), squeeze=False)[0], panels.items(), strict=True):
-            for (legend, costs), colour in zip(series.items(), _LINE_COLOURS, strict=False):
-                axes.loglog(list(costs), list(costs.values()), "o-", color=colour, label=legend)
-                offset = (-8, 6) if colour == _LINE_COLOURS[0] else (8, -13)  # the lines may be close
+            for (legend, costs), color in zip(series.items(), _LINE_COLORS, strict=False):
+                axes.loglog(list(costs), list(costs.values()), "o-", color=color, label=legend)
+                offset = (-8, 6) if color == _LINE_COLORS[0] else (8, -13)  # the lines may be close
                 for nodes, cost in costs.items():
                     label = f"{cost:.2g}" if cost < 10 else f"{cost:.0f}"
-                    axes.annotate(label, (nodes, cost), offset, textcoords="offset points", ha="center", color=colour, size=9)
+                    axes.annotate(label, (nodes, cost), offset, textcoords="offset points", ha="center", color=color, size=9)
             sizes = sorted({nodes for costs in series.values() for nodes in costs})
             axes.set_xticks(sizes, [f"{nodes:,}" for nodes in sizes])
             axes.yaxis.set_major_locator(LogLocator(subs=(1, 3)))

@@ -43,20 +43,24 @@ _NO_PREFETCH: Final = "from keelfs.metaserver.store.prefetcher import Prefetcher
 
 
 class Row(NamedTuple):
-    """`loop_faults`: page faults of the server's event loop. `cold_per_s`: requests of the other client, or keys of a scan."""
+    """The result for one load.
+
+    `loop_faults` counts the page faults of the server's event loop. `cold_per_s` is the rate of the other client's requests, or
+    of scanned keys.
+    """
 
     load: str
     prefetches: bool
     p50_ms: float
     p99_ms: float
     loop_faults: int
-    cpu_share: float  # of a core, for the server
+    cpu_share: float  # the server's CPU use, as a fraction of a core
     cold_per_s: float
 
 
 @contextmanager
 def limited(memory_bytes: int, disk_of: Path, read_iops: int) -> Iterator[Callable[[], None]]:
-    """Yields a function with which a process enters the limits. `read_iops`: 0 for no limit."""
+    """Yield a function that puts the calling process under the memory and read limits. A `read_iops` of 0 means no limit."""
     device = Path("/sys/dev/block/{}:{}".format(*[part(disk_of.stat().st_dev) for part in (os.major, os.minor)])).resolve()
     v1, v2 = {"memory.limit_in_bytes": f"{memory_bytes}"}, {"memory.max": f"{memory_bytes}"}
     if read_iops:
@@ -68,7 +72,7 @@ def limited(memory_bytes: int, disk_of: Path, read_iops: int) -> Iterator[Callab
 
 @contextmanager
 def server(data: Path, enter: Callable[[], None] | None = None, *, prefetches: bool = True) -> Iterator[tuple[int, str, str]]:
-    """Yields its process ID, and its addresses for clients and for administrators."""
+    """Run a server, and yield its PID, client address and admin address."""
     read_fd, write_fd = os.pipe()
     command = [sys.executable, "-c", _SERVER.format("pass" if prefetches else _NO_PREFETCH), "--data", str(data)]
     command += ["--ready-fd", str(write_fd), "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]
@@ -86,7 +90,7 @@ def server(data: Path, enter: Callable[[], None] | None = None, *, prefetches: b
 
 
 class Client:
-    """A session that blocks, and adds little to the server's latency."""
+    """A minimal blocking client, which adds little to the measured latency."""
 
     def __init__(self, address: str, directories: int) -> None:
         node = parse_address(address)
@@ -98,7 +102,8 @@ class Client:
         while not (frames := self._receive()):
             pass
         [first] = self.ask([pb.Request(lookup=pb.Lookup(parent=frames[0].attached.root, name=b"d0000000"))])
-        self._directories = range(ino := int.from_bytes(first.attr[:8], "little"), ino + directories)
+        first_ino = int.from_bytes(first.attr[:8], "little")
+        self._directories = range(first_ino, first_ino + directories)
 
     def close(self) -> None:
         self._socket.close()
@@ -106,19 +111,19 @@ class Client:
     def _receive(self) -> list[pb.ServerFrame]:
         if not (data := self._socket.recv(1 << 20)):
             raise BenchError("the server has closed the connection")
-        return [pb.ServerFrame.FromString(one) for one in self._deframer.feed(data)]
+        return [pb.ServerFrame.FromString(raw) for raw in self._deframer.feed(data)]
 
     def ask(self, requests: Sequence[pb.Request]) -> list[pb.Response]:
-        frame, answers = pb.ClientFrame(acked_seq=self._seq), list[pb.Response]()
+        frame, responses = pb.ClientFrame(acked_seq=self._seq), list[pb.Response]()
         for number, request in enumerate(requests, 1):
             request.id = number
             if request.WhichOneof("op") == "rename":
                 request.seq = self._seq = self._seq + 1
             frame.requests.append(request.SerializeToString())
         self._socket.sendall(framed(frame.SerializeToString()))
-        while len(answers) < len(requests):
-            answers += [answer for one in self._receive() for answer in one.responses]
-        return answers
+        while len(responses) < len(requests):
+            responses += [response for reply in self._receive() for response in reply.responses]
+        return responses
 
     def lookup(self) -> pb.Request:
         name = b"f%07d" % random.randrange(FILES_EACH // 2)
@@ -132,7 +137,7 @@ class Client:
         return pb.Request(rename=pb.Rename(parent=ino, name=name, parent2=ino, name2=name + b"x"))
 
 
-#: How the other client makes a request. A scan reads the file in a process of its own.
+#: The request builder for each background load. A scan has none: it reads the state's file from a separate process.
 LOADS: Final[dict[str, Callable[[Client], pb.Request] | None]] = {
     "lookups": Client.lookup,
     "listings": Client.listing,
@@ -141,63 +146,66 @@ LOADS: Final[dict[str, Callable[[Client], pb.Request] | None]] = {
 }
 
 
-def _cold(load: str, address: str, directories: int, data: Path, enter: Callable[[], None], done: Synchronized[int]) -> None:
+def _run_cold_load(
+    load: str, address: str, directories: int, data: Path, enter: Callable[[], None], progress: Synchronized[int]
+) -> None:
     if (make := LOADS[load]) is not None:
         client = Client(address, directories)
         while True:
-            done.value += len(client.ask([make(client)]))
+            progress.value += len(client.ask([make(client)]))
     enter()
     store = LmdbStore.open(data / "state", readonly=True)
     while True:
         for number, _ in zip(count(1), store.full_scan()):
             if not number % 1000:
-                done.value += 1000
+                progress.value += 1000
 
 
-def _used(pid: int) -> tuple[int, float]:
+def _resource_usage(pid: int) -> tuple[int, float]:
     """The page faults of the main thread, and the CPU seconds of the process."""
-    main, whole = (
-        Path(one).read_text().rpartition(")")[2].split() for one in (f"/proc/{pid}/task/{pid}/stat", f"/proc/{pid}/stat")
+    thread_stat, process_stat = (
+        Path(path).read_text().rpartition(")")[2].split() for path in (f"/proc/{pid}/task/{pid}/stat", f"/proc/{pid}/stat")
     )
-    return int(main[9]), (int(whole[11]) + int(whole[12])) / os.sysconf("SC_CLK_TCK")
+    return int(thread_stat[9]), (int(process_stat[11]) + int(process_stat[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def _latencies_ms(client: Client, cached: Sequence[pb.Request], seconds: float) -> tuple[float, float]:
-    taken, until_s = [], time.monotonic() + seconds
+    latencies_ms, until_s = [], time.monotonic() + seconds
     for request in cycle(cached):
         began_s = time.monotonic()
         if began_s > until_s:
             break
         if client.ask([request])[0].errno:
             raise BenchError("a cached name was not found")
-        taken.append((time.monotonic() - began_s) * 1000)
+        latencies_ms.append((time.monotonic() - began_s) * 1000)
         time.sleep(0.001)
-    taken.sort()
-    return taken[len(taken) // 2], taken[len(taken) * 99 // 100]
+    latencies_ms.sort()
+    return latencies_ms[len(latencies_ms) // 2], latencies_ms[len(latencies_ms) * 99 // 100]
 
 
 def _rows(data: Path, directories: int, enter: Callable[[], None], seconds: float, *, prefetches: bool) -> Iterator[Row]:
-    with open(data / "state/data.mdb", "rb") as file:  # the cgroup must pay for each page
+    with open(data / "state/data.mdb", "rb") as file:  # evict the file, so that its pages are charged to the cgroup
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     with server(data, enter, prefetches=prefetches) as (pid, address, _), closing(Client(address, directories)) as client:
         forks = multiprocessing.get_context("fork")
         cached = [client.lookup() for _ in range(_CACHED_NAMES)]
         client.ask(cached)
         for load in ("idle", *LOADS):
-            done, before = forks.Value("q", 0), _used(pid)
+            progress, before = forks.Value("q", 0), _resource_usage(pid)
             with ExitStack() as stack:
                 if load in LOADS:
-                    (other := forks.Process(target=_cold, args=(load, address, directories, data, enter, done))).start()
+                    other = forks.Process(target=_run_cold_load, args=(load, address, directories, data, enter, progress))
+                    other.start()
                     stack.callback(other.join)
                     stack.callback(other.kill)
                 p50_ms, p99_ms = _latencies_ms(client, cached, seconds)
-                cold_per_s = done.value / seconds
-            faults, cpu_s = _used(pid)
+                cold_per_s = progress.value / seconds
+            faults, cpu_s = _resource_usage(pid)
             yield Row(load, prefetches, p50_ms, p99_ms, faults - before[0], (cpu_s - before[1]) / seconds, cold_per_s)
 
 
 def measure(home: Path, files: int, seconds: float, read_iops: int) -> tuple[list[Row], int]:
-    """The rows, and the bytes of the state. Raises BenchError."""
+    """Return the result rows and the state's size in bytes. Raises BenchError."""
     data, directories = home / "meta", files // FILES_EACH
     with server(data) as (_, _, admin), closing(AdminClient(admin)) as client:
         create_volume(client, "big", {"store": f"file://{home}/objects", "backup_interval_s": 0})
@@ -211,7 +219,7 @@ def table(rows: Sequence[Row]) -> str:
     head = "| other load | prefetching | cached: p50 | p99 | page faults of the loop | CPU | other requests or keys a second |"
     lines = [head, "|---" * 7 + "|"]
     for load in ("idle", *LOADS):
-        for row in (one for one in rows if one.load == load):
+        for row in (candidate for candidate in rows if candidate.load == load):
             figures = f"{row.p50_ms:.2f} ms | {row.p99_ms:.2f} ms | {row.loop_faults:,} | {row.cpu_share:.0%}"
             lines.append(f"| {load} | {'on' if row.prefetches else 'off'} | {figures} | {row.cold_per_s:,.0f} |")
     return "\n".join(lines)

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.programs import BenchError, wait_until
-from jepsen.founding import PATIENCE_S, add_groups, found_cluster, make_certificates, start_and_join
+from jepsen.founding import TIMEOUT_S, add_groups, found_cluster, make_certificates, start_and_join
 from jepsen.programs import KEELFS, Program, start_all
 from keelfs.admin.node import groups, local_plan
 from keelfs.admin.stores import backup_setup
@@ -45,8 +45,11 @@ NUMBER: Final = "user.number"
 
 
 class Loss(NamedTuple):
-    """`lost_s`: the age, at the loss, of the oldest acknowledged change that is gone. `back_s`: until all nodes vote, and the
-    tenants have their mounts. `files` and `snapshots`: those that were compared."""
+    """The result of one disk loss and restore.
+
+    `lost_s` is how long before the loss the oldest lost change was acknowledged. `back_s` is the time until all nodes are
+    voters and all tenants are mounted again. `files` and `snapshots` count how many were verified.
+    """
 
     lost_s: float
     lost_files: int
@@ -57,7 +60,7 @@ class Loss(NamedTuple):
 
 
 class _Snapshot(NamedTuple):
-    """`counts`: how many files it may have."""
+    """A snapshot that the drill created. Its number of files must be within `counts`."""
 
     counts: range
     created_s: float
@@ -65,7 +68,7 @@ class _Snapshot(NamedTuple):
 
 @dataclass(slots=True)
 class _Tenant:
-    """`acknowledged`: the time for each of its files."""
+    """A tenant and its mount. `acknowledged` holds the time at which each of its files became durable."""
 
     name: str
     url: str
@@ -76,27 +79,33 @@ class _Tenant:
 
 
 def keelfs(*words: object, env: Mapping[str, str]) -> str:
-    """Run a command with these further variables; its output. Raises BenchError."""
+    """Run a keelfs command with extra environment variables, and return its output. Raises BenchError."""
     command = [sys.executable, *KEELFS, *map(str, words)]
-    done = subprocess.run(command, env={**os.environ, **env}, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise BenchError(f"keelfs {' '.join(command[3:])} ended with {done.returncode}: {(done.stdout + done.stderr)[-1000:]}")
-    return done.stdout
+    process = subprocess.run(command, env={**os.environ, **env}, capture_output=True, text=True, check=False)
+    if process.returncode:
+        raise BenchError(
+            f"keelfs {' '.join(command[3:])} ended with {process.returncode}: {(process.stdout + process.stderr)[-1000:]}"
+        )
+    return process.stdout
 
 
 def written(tenant: str, number: int) -> tuple[bytes, int, bytes]:
-    """The bytes, the mode and the attribute of a file."""
-    chance = random.Random(f"{tenant} {number}")
-    return chance.randbytes(chance.choice(_SIZES)), chance.choice(_MODES), b"%d" % number
+    """Return the deterministic contents, mode and extended attribute of a tenant's numbered file."""
+    rng = random.Random(f"{tenant} {number}")
+    return rng.randbytes(rng.choice(_SIZES)), rng.choice(_MODES), b"%d" % number
 
 
 def _write(tenant: _Tenant, rate: float, is_lost: threading.Event) -> None:
-    """Until the loss. The descriptor keeps the calls away from the bare mountpoint."""
+    """Write `rate` files per second until `is_lost` is set.
+
+    Paths go through a directory descriptor, so that no file lands in the underlying directory after the unmount.
+    """
     directory = os.open(tenant.path, os.O_RDONLY)
     top, due_s = Path(f"/proc/self/fd/{directory}"), time.monotonic()
     try:
         while not is_lost.wait((due_s := due_s + 1 / rate) - time.monotonic()):
-            data, mode, attribute = written(tenant.name, number := len(tenant.acknowledged))
+            number = len(tenant.acknowledged)
+            data, mode, attribute = written(tenant.name, number)
             for name in (_HEAD, str(number)):
                 with open(top / ".draft", "wb") as file:
                     file.write(data)
@@ -114,15 +123,15 @@ def _write(tenant: _Tenant, rate: float, is_lost: threading.Event) -> None:
 
 
 def compare_files(tenant: str, top: Path, counts: range) -> int:
-    """Require the first files of a tenant, as many as one of `counts`. Returns their number."""
+    """Check that `top` holds exactly the tenant's first N files, for some N in `counts`. Return N. Raises BenchError."""
     names = {name for name in os.listdir(top) if not name.startswith(".")}
     count = len(names - {_HEAD})
-    wanted = {str(number): number for number in range(count)}
-    if count or _HEAD in names:  # it is replaced just before the next file appears
-        wanted[_HEAD] = count if os.getxattr(top / _HEAD, NUMBER) == b"%d" % count else count - 1
-    if names != wanted.keys() or count not in counts:
+    expected = {str(number): number for number in range(count)}
+    if count or _HEAD in names:  # `head` is replaced just before the next file appears
+        expected[_HEAD] = count if os.getxattr(top / _HEAD, NUMBER) == b"%d" % count else count - 1
+    if names != expected.keys() or count not in counts:
         raise BenchError(f"{top} has {count} files, which are not the first {counts.start} to {counts.stop - 1}")
-    for name, number in wanted.items():
+    for name, number in expected.items():
         path = top / name
         if (path.read_bytes(), path.stat().st_mode & 0o777, os.getxattr(path, NUMBER)) != written(tenant, number):
             raise BenchError(f"{path} differs from what was written")
@@ -138,13 +147,13 @@ class _Site:
         self._env = plan.client_env | {"KEELFS_KEY_FILE": str(home / "volumes.key")}
         self._nodes = {node.name: Program(["server", "--data", plan.data(node)], plan.log(node)) for node in plan.nodes}
         self._numbers = itertools.count()
-        self.tenants = [self._tenant(f"tenant{at}", _VOLUMES[at % len(_VOLUMES)]) for at in range(tenants)]
+        self.tenants = [self._tenant(f"tenant{index}", _VOLUMES[index % len(_VOLUMES)]) for index in range(tenants)]
 
     def _tenant(self, name: str, volume: str) -> _Tenant:
         url, path, certs = f"{self._url(volume)}/{name}", self._home / name, self._plan.certs
         path.mkdir()
-        own = {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
-        mount = Program(["mount", url, path, "--cache-dir", f"{path}.cache"], Path(f"{path}.log"), env=self._env | own)
+        tls_env = {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
+        mount = Program(["mount", url, path, "--cache-dir", f"{path}.cache"], Path(f"{path}.log"), env=self._env | tls_env)
         return _Tenant(name, url, path, mount)
 
     def _url(self, volume: str) -> str:
@@ -158,7 +167,8 @@ class _Site:
 
     @contextlib.contextmanager
     def _whole_tree(self) -> Iterator[Path]:
-        (top := self._home / "all").mkdir(exist_ok=True)
+        top = self._home / "all"
+        top.mkdir(exist_ok=True)
         mount = Program(
             ["mount", self._url(_VOLUMES[0]), top, "--cache-dir", f"{top}.cache"], Path(f"{top}.log"), env=self._env
         )
@@ -193,16 +203,16 @@ class _Site:
             self._keelfs("grant", "add", tenant.name, tenant.url)
             self._keelfs("quota", "set", tenant.url, "--bytes", "100GiB")
             self._keelfs("snapshot", "schedule", tenant.url, "--daily", 7)
-        start_all([one.mount for one in self.tenants])
+        start_all([tenant.mount for tenant in self.tenants])
 
     def settings(self) -> list[object]:
-        """What must be the same after a restore, apart from files and snapshots."""
-        found: list[object] = [self._keelfs("grant", "list", self._plan.authority, "--json")]
+        """Return the grants, quotas, schedules and volume settings, which a restore must preserve."""
+        settings: list[object] = [self._keelfs("grant", "list", self._plan.authority, "--json")]
         for tenant in self.tenants:
-            found.append(json.loads(self._keelfs("quota", "get", tenant.url, "--json"))["limits"])
-            found.append(self._keelfs("snapshot", "schedule", tenant.url))
+            settings.append(json.loads(self._keelfs("quota", "get", tenant.url, "--json"))["limits"])
+            settings.append(self._keelfs("snapshot", "schedule", tenant.url))
         with self._connect(self._plan.nodes[0].admin) as client:
-            return [*found, *((one.name, one.group, json.loads(one.settings_json)) for one in client.volumes())]
+            return [*settings, *((volume.name, volume.group, json.loads(volume.settings_json)) for volume in client.volumes())]
 
     def take_snapshot(self) -> None:
         number = next(self._numbers)
@@ -216,53 +226,58 @@ class _Site:
     def kill(self) -> float:
         """Kill all servers and mounts. Returns the time at which the servers died."""
         plan = self._plan
-        further = [pid for node in plan.nodes for pid in local_plan.group_servers(plan.data(node)).values()]
+        group_pids = [pid for node in plan.nodes for pid in local_plan.group_servers(plan.data(node)).values()]
         for node in self._nodes.values():
-            node.tell(signal.SIGKILL)
-        for pid in further:
+            node.send_signal(signal.SIGKILL)
+        for pid in group_pids:
             os.kill(pid, signal.SIGKILL)
         killed_s = time.monotonic()
         for tenant in self.tenants:
-            tenant.mount.tell(signal.SIGKILL)
-        for tenant, how in itertools.product(self.tenants, ("-f", "-l")):
-            subprocess.run(["umount", how, tenant.path], check=False, capture_output=True)
-        for program in (*self._nodes.values(), *(one.mount for one in self.tenants)):
+            tenant.mount.send_signal(signal.SIGKILL)
+        for tenant, flag in itertools.product(self.tenants, ("-f", "-l")):
+            subprocess.run(["umount", flag, tenant.path], check=False, capture_output=True)
+        for program in (*self._nodes.values(), *(tenant.mount for tenant in self.tenants)):
             program.wait()
         wait_until(
-            lambda: not any(Path(f"/proc/{pid}/cwd").exists() for pid in further), "a server lives", plan.log(plan.nodes[0])
+            lambda: not any(Path(f"/proc/{pid}/cwd").exists() for pid in group_pids), "a server lives", plan.log(plan.nodes[0])
         )
         return killed_s
 
     close = kill
 
     def restore(self) -> tuple[float, float]:
-        """Delete all disks and caches, and bring everything back. Returns the seconds of the command, and of all."""
+        """Delete all disks and caches, and restore the cluster. Return the seconds of `backup restore`, and the total."""
         plan, first = self._plan, self._plan.nodes[0]
         for lost in (*map(plan.data, plan.nodes), *self._home.glob("*.cache")):
             shutil.rmtree(lost)
-        began_s, node = time.monotonic(), ("--name", first.name, "--listen", first.listen, "--certs", plan.certs)
+        began_s = time.monotonic()
+        node = ("--name", first.name, "--listen", first.listen, "--certs", plan.certs)
         self._keelfs(
             "backup", "restore", self._store, "--recovery-key", self._home / "recovery.key", "--data", plan.data(first), *node
         )
         restore_s = time.monotonic() - began_s
         start_and_join(plan, self._nodes, self._connect)
         with self._connect(first.admin) as client:
-            groups.await_nodes(client, PATIENCE_S, lambda text: None)
-        start_all([one.mount for one in self.tenants])
+            groups.await_nodes(client, TIMEOUT_S, lambda text: None)
+        start_all([tenant.mount for tenant in self.tenants])
         return restore_s, time.monotonic() - began_s
 
     def compare(self) -> tuple[list[float], int]:
-        """Compare all files and snapshots, and forget the lost ones. Returns the times at which those were acknowledged, and
-        the number of lost files."""
+        """Verify all files and snapshots, and stop tracking the lost ones.
+
+        Return the times at which the lost changes were acknowledged, and the number of lost files.
+        """
         lost, lost_files = list[float](), 0
         with self._whole_tree() as top:
             for tenant in self.tenants:
                 count = compare_files(tenant.name, tenant.path, range(len(tenant.acknowledged) + 2))
                 lost += tenant.acknowledged[count:]
                 lost_files += len(tenant.acknowledged[count:])
-                tenant.acknowledged[count:] = [time.monotonic()] * (count - len(tenant.acknowledged))  # one had no answer
+                # The last file may have survived although it was never acknowledged.
+                tenant.acknowledged[count:] = [time.monotonic()] * (count - len(tenant.acknowledged))
                 holds = {
-                    one["name"]: one["holds"] for one in json.loads(self._keelfs("snapshot", "list", tenant.url, "--json"))
+                    entry["name"]: entry["holds"]
+                    for entry in json.loads(self._keelfs("snapshot", "list", tenant.url, "--json"))
                 }
                 for name, snapshot in list(tenant.snapshots.items()):
                     if name in holds:
@@ -274,7 +289,9 @@ class _Site:
 
 
 def _work_until_loss(site: _Site, rate: float, seconds: float) -> float:
-    """Returns the time of the loss. That has any distance from the last upload of the log."""
+    """Run the workload, kill the site, and return the time of the kill. A random delay varies the age of the last
+    log upload.
+    """
     is_lost, until_s = threading.Event(), time.monotonic() + seconds
     with ThreadPoolExecutor(len(site.tenants), "writer") as pool:
         writers = [pool.submit(_write, tenant, rate, is_lost) for tenant in site.tenants]
@@ -292,8 +309,8 @@ def _work_until_loss(site: _Site, rate: float, seconds: float) -> float:
 
 
 def measure(home: Path, tenants: int, rate: float, seconds: float, losses: int) -> list[Loss]:
-    """Raises BenchError if anything differs, HarnessError and ClientError."""
-    found = []
+    """Run the drill `losses` times. Raises BenchError if restored data differs, and may raise HarnessError or ClientError."""
+    results = []
     with contextlib.closing(_Site(home, tenants)) as site:
         site.start()
         settings = site.settings()
@@ -301,17 +318,20 @@ def measure(home: Path, tenants: int, rate: float, seconds: float, losses: int) 
             killed_s = _work_until_loss(site, rate, seconds)
             times = site.restore()
             lost, lost_files = site.compare()
-            if (now := site.settings()) != settings:
-                raise BenchError(f"the settings were {settings}, and are {now}")
-            counts = sum(len(one.acknowledged) for one in site.tenants), sum(len(one.snapshots) for one in site.tenants)
-            found.append(Loss(killed_s - min([killed_s, *lost]), lost_files, *counts, *times))
-    return found
+            if (restored_settings := site.settings()) != settings:
+                raise BenchError(f"the settings were {settings}, and are {restored_settings}")
+            counts = (
+                sum(len(tenant.acknowledged) for tenant in site.tenants),
+                sum(len(tenant.snapshots) for tenant in site.tenants),
+            )
+            results.append(Loss(killed_s - min([killed_s, *lost]), lost_files, *counts, *times))
+    return results
 
 
 def table(losses: Sequence[Loss]) -> str:
     head = "| loss | seconds lost | files lost | compared: files | snapshots | `backup restore` | until all is back |"
     lines = [head, "|---" * 7 + "|"]
-    for number, one in enumerate(losses, 1):
-        counts = f"{one.lost_files:,} | {one.files:,} | {one.snapshots}"
-        lines.append(f"| {number} | {one.lost_s:.1f} | {counts} | {one.restore_s:.1f} s | {one.back_s:.1f} s |")
+    for number, loss in enumerate(losses, 1):
+        counts = f"{loss.lost_files:,} | {loss.files:,} | {loss.snapshots}"
+        lines.append(f"| {number} | {loss.lost_s:.1f} | {counts} | {loss.restore_s:.1f} s | {loss.back_s:.1f} s |")
     return "\n".join(lines)

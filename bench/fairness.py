@@ -28,7 +28,7 @@ from keelfs.tls.certificates import make_missing
 VOLUME, FLOODER = "fairness", "flooder"
 SECONDS, FILES, STREAMS, BATCH = 3.0, 4096, 4, 256
 
-#: A flood's request, from a directory and a number. The files in the directory have the inode numbers after its own.
+#: Each flood's request builder, given a directory and a number. The files' inode numbers follow the directory's.
 REQUESTS: dict[str, Callable[[int, int], pb.Request]] = {
     "readdir": lambda ino, _: pb.Request(readdir=pb.ReadDir(ino=ino, limit=FILES, attrs=True)),
     "lookup": lookup,
@@ -46,14 +46,14 @@ class Flood(NamedTuple):
 
 
 def measure(nodes: ThreeNodes, home: Path, scale: float = 1.0) -> Iterator[dict[str, Any]]:
-    """Two rows for each flood."""
+    """Yield the victim's create and lookup latencies under each flood."""
     make_volume(nodes, VOLUME, home / nodes.name / "objects")  # removed with the nodes
     with contextlib.closing(nodes.admin()) as admin:
         admin.add_grant(grants.encode(grants.Grant(FLOODER, grants.Role.MOUNT, VOLUME)))
     yield from uvloop.run(_rows(nodes, scale))
 
 
-async def _made(session: Session, name: str) -> int:
+async def _mkdir(session: Session, name: str) -> int:
     """Make a directory below the root. Returns its inode."""
     response = await session.ask(mkdir(session.root, name.encode()), change=True)
     return int.from_bytes(response.attr[:8], "little")
@@ -66,13 +66,18 @@ async def _rows(nodes: ThreeNodes, scale: float) -> list[dict[str, Any]]:
     tls = ClientTlsFiles(nodes.tls.ca, certs / f"{FLOODER}.crt", certs / f"{FLOODER}.key")
     rows = []
     with contextlib.closing(await Session.attach(address, VOLUME, nodes.tls.context().current())) as victim:
-        big = await _made(victim, "big")
-        await victim.run([create(big, at) for at in range(max(int(FILES * scale), 8))], change=True, in_flight=64, holds=True)
+        big = await _mkdir(victim, "big")
+        await victim.run(
+            [create(big, number) for number in range(max(int(FILES * scale), 8))], change=True, in_flight=64, holds=True
+        )
         for kind in FLOODS:
-            own = await _made(victim, kind)
+            directory = await _mkdir(victim, kind)
             with _flooding(Flood(kind, address, tls, big)) if kind != "none" else contextlib.nullcontext():
-                times = await _latencies(victim, own, SECONDS * scale)
-            rows += [{"part": "fairness", "flood": kind, "op": op, "count": len(one), **percentiles(one)} for op, one in times]
+                times = await _latencies(victim, directory, SECONDS * scale)
+            rows += [
+                {"part": "fairness", "flood": kind, "op": op, "count": len(latencies), **percentiles(latencies)}
+                for op, latencies in times
+            ]
     return rows
 
 
@@ -88,7 +93,7 @@ async def _latencies(victim: Session, parent: int, seconds: float) -> list[tuple
 
 @contextlib.contextmanager
 def _flooding(flood: Flood) -> Iterator[None]:
-    """The flooder has its own process, so that it does not delay the victim's event loop."""
+    """Run a flood in a separate process, so that it does not delay the victim's event loop."""
     context = multiprocessing.get_context("spawn")
     begun = context.Event()
     process = context.Process(target=_flood, args=(flood, begun), daemon=True)

@@ -33,23 +33,27 @@ _EVERY: Final = 10
 #: File number n of each directory has CONTENTS[n % 10].
 CONTENTS: Final = (b"o" * 5000, *[b"i" * 100] * (_EVERY - 1))
 _REGULAR: Final = stat.S_IFREG >> 12
-_RUN: Final = 2000
+_BATCH_SIZE: Final = 2000
 
 
 def fill(
     data: Path, volume: str, directories: int, files_each: int, *, objects: Path | None = None, hollow: bool = False
 ) -> None:
-    """Fill a new volume without encryption. `data`: the directory of a single server that has stopped cleanly. `objects`: the
-    directory of the volume's `file://` store; without it, only the metadata is written. `hollow` saves space: no file is
-    inline, those are empty instead; and objects are links to a few files, so they can be listed but not read.
-    Raises BenchError."""
+    """Fill a new, unencrypted volume. Raises BenchError.
+
+    `data` is the directory of a single server that has stopped cleanly. `objects` is the directory of the volume's `file://`
+    store; without it, only the metadata is written.
+
+    `hollow` saves space. Files that would be inline are then empty, and the objects are hard links to a few files, so they can
+    be listed but not read.
+    """
     store = LmdbStore.open(data / "state", create=False)
     try:
         tree = _Tree(store, volume, directories, files_each, hollow)
         incoming = IncomingFile(data / "state/data.mdb.incoming", StoreRecord(store.index, store.digest), MAP_BYTES)
         for pairs in map(iter, tree.merged(dict(store.full_scan()))):
-            while run := list(islice(pairs, _RUN)):
-                incoming.add(run)
+            while batch := list(islice(pairs, _BATCH_SIZE)):
+                incoming.add(batch)
         incoming.finish()
         incoming.path.replace(data / "state/data.mdb")
     finally:
@@ -59,12 +63,12 @@ def fill(
 
 
 class _Tree:
-    """The new keys. Inodes, and slices, are numbered in the order of their paths."""
+    """Generates the keys of the new tree. Inodes and slices are numbered in path order."""
 
     def __init__(self, txn: ReadTxn, volume: str, directories: int, files_each: int, hollow: bool) -> None:
         self._txn = txn
         self._hollow = hollow
-        self._sizes = [0 if hollow and at else len(one) for at, one in enumerate(CONTENTS)]
+        self._sizes = [0 if hollow and index else len(content) for index, content in enumerate(CONTENTS)]
         self._volume = reads.volume_by_name(txn, volume)
         self._root = reads.getattr(txn, self._volume.root)
         if self._root.next_cookie != FIRST_COOKIE or files_each % _EVERY:
@@ -76,21 +80,25 @@ class _Tree:
         self._names = [b"f%07d" % number for number in range(files_each)]
 
     def merged(self, old: dict[bytes, bytes]) -> Iterator[Iterable[Pair]]:
-        """The whole state in the order of its keys. The files have the highest numbers, so each kind ends with them."""
-        few = old | dict(self._of_directories()) | dict(self._totals())
-        many: dict[bytes, Callable[[int, range, range], Iterable[Pair]]] = {
+        """Yield the whole state in key order, in groups. Within each prefix the files sort last, as they have the highest
+        numbers.
+        """
+        base = old | dict(self._directory_pairs()) | dict(self._totals())
+        generators: dict[bytes, Callable[[int, range, range], Iterable[Pair]]] = {
             keys.DENTRY: self._dentries,
             keys.LISTING: self._listings,
             keys.INODE: self._inodes,
             keys.CHUNK: self._chunks,
             keys.INLINE: self._inline,
         }
-        each = len(self._names)
-        for prefix in sorted({key[:1] for key in few} | many.keys()):
-            yield sorted([pair for pair in few.items() if pair[0][:1] == prefix])
-            if prefix in many:
-                for at, parent in zip(count(0, each), self._directories):
-                    yield many[prefix](parent, self._files[at : at + each], self._slices[at : at + each])
+        files_each = len(self._names)
+        for prefix in sorted({key[:1] for key in base} | generators.keys()):
+            yield sorted([pair for pair in base.items() if pair[0][:1] == prefix])
+            if prefix in generators:
+                for start, parent in zip(count(0, files_each), self._directories):
+                    yield generators[prefix](
+                        parent, self._files[start : start + files_each], self._slices[start : start + files_each]
+                    )
 
     def write_objects(self, store: Path) -> None:
         names = VolumeSettings.parse(self._volume.settings_json).objects(self._volume.name)
@@ -123,16 +131,16 @@ class _Tree:
                 yield keys.chunk(ino, 0), extents.encode([Extent(0, size, number, 0, size, size < len(CONTENTS[0]))])
 
     def _inline(self, _: int, __: range, slices: range) -> Iterable[Pair]:
-        numbers = [] if self._hollow else [number for at, number in enumerate(slices) if at % _EVERY]
+        numbers = [] if self._hollow else [number for index, number in enumerate(slices) if index % _EVERY]
         return zip(map(keys.inline, numbers), repeat(CONTENTS[1]))
 
-    def _of_directories(self) -> Iterator[Pair]:
-        root, each, total = self._root, len(self._names), len(self._directories)
+    def _directory_pairs(self) -> Iterator[Pair]:
+        root, files_each, total = self._root, len(self._names), len(self._directories)
         yield keys.inode(root.ino), codec.encode_inode(root._replace(nlink=2 + total, next_cookie=FIRST_COOKIE + total))
-        inode = codec.encode_inode(root._replace(parent=root.ino, next_cookie=FIRST_COOKIE + each))
-        account = codec.encode_account(KeptAccount(root.ino, self._charged(each), each, 0, None, 0, False))
-        for at, ino in enumerate(self._directories):
-            name, cookie = b"d%07d" % at, FIRST_COOKIE + at
+        inode = codec.encode_inode(root._replace(parent=root.ino, next_cookie=FIRST_COOKIE + files_each))
+        account = codec.encode_account(KeptAccount(root.ino, self._charged(files_each), files_each, 0, None, 0, False))
+        for index, ino in enumerate(self._directories):
+            name, cookie = b"d%07d" % index, FIRST_COOKIE + index
             yield keys.inode(ino), inode
             yield keys.tree(ino), account
             yield keys.dentry(root.ino, name), codec.encode_dentry(ino, DIRECTORY_TYPE, cookie)
@@ -144,11 +152,13 @@ class _Tree:
         yield keys.NEXT_SLICE, codec.encode_counter(self._slices.stop)
         ledger = quotas.in_use(txn, root.volume)._replace(usage=Usage(self._charged(files), files + directories + 1))
         yield keys.ledger(root.volume), codec.encode_ledger(ledger)
-        below = quotas.of_directory(txn, root.ino)._replace(bytes=self._charged(files), files=files, dirs=directories, height=1)
-        yield keys.tree(root.ino), codec.encode_account(below)
+        root_account = quotas.of_directory(txn, root.ino)._replace(
+            bytes=self._charged(files), files=files, dirs=directories, height=1
+        )
+        yield keys.tree(root.ino), codec.encode_account(root_account)
         for kind, owner in ((keys.USER, root.uid), (keys.GROUP, root.gid)):
-            held = KeptAccount(0, self._charged(files), files, directories + 1, None, 0, False)
-            yield keys.owner(root.volume, kind, owner), codec.encode_account(held)
+            owner_account = KeptAccount(0, self._charged(files), files, directories + 1, None, 0, False)
+            yield keys.owner(root.volume, kind, owner), codec.encode_account(owner_account)
 
     def _charged(self, files: int) -> int:
         return files // _EVERY * sum(map(charged, self._sizes))

@@ -29,7 +29,7 @@ from keelfs.admin.volume.formatting import create_volume
 
 GOAL: Final = 6.5
 SESSIONS_EACH: Final = 2
-_FILES: Final = 100  # that a session creates at once, and then removes
+_FILES: Final = 100  # a session creates this many files at once, and then removes them
 _WARM_S: Final = 1.0
 _IP: Final = 0x0800
 _SOL_PACKET, _PACKET_STATISTICS = 263, 6
@@ -37,14 +37,17 @@ _HEADERS_BYTES: Final = 128
 
 
 class Case(NamedTuple):
-    """`is_hot`: all sessions work in one directory, which is in the last group."""
+    """A benchmark case. With `is_hot`, all sessions work in one directory of the last group."""
 
     groups: int
     is_hot: bool = False
 
 
 class Run(NamedTuple):
-    """Per second: changes, CPU seconds of all servers and of the load, and the servers' messages, also before the load."""
+    """The rates per second in one run: changes, CPU seconds of the servers and the load generator, and server messages.
+
+    `idle_messages` is the message rate before the load starts.
+    """
 
     changes: float
     servers_cpu: float
@@ -54,8 +57,10 @@ class Run(NamedTuple):
 
 
 class Messages:
-    """Counts the TCP segments with data from or to `ports` on the loopback device, except for those of the ports in `own`.
-    So it also sees connections that last only a moment."""
+    """Counts the TCP data segments from or to `ports` on the loopback device, except on connections of the ports in `own`.
+
+    It captures packets, so it also sees short-lived connections.
+    """
 
     def __init__(self, ports: Collection[int]) -> None:
         self.own: Final[set[int]] = set()
@@ -71,7 +76,7 @@ class Messages:
         self._socket.close()
 
     def count(self) -> int:
-        """Raises BenchError."""
+        """Return the number of segments so far. Raises BenchError if the kernel has dropped packets."""
         if struct.unpack("II", self._socket.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))[1]:
             raise BenchError("the kernel has dropped packets before they were counted; use an idle machine")
         return self._count
@@ -84,61 +89,60 @@ class Messages:
                 return
             if packet[9] == socket.IPPROTO_TCP:
                 tcp = (packet[0] & 15) * 4
-                ends, has_data = (
-                    struct.unpack_from(">HH", packet, tcp),
-                    int.from_bytes(packet[2:4]) > tcp + (packet[tcp + 12] >> 4) * 4,
-                )
+                ends = struct.unpack_from(">HH", packet, tcp)
+                has_data = int.from_bytes(packet[2:4]) > tcp + (packet[tcp + 12] >> 4) * 4
                 self._count += has_data and self.own.isdisjoint(ends) and any(port in self._ports for port in ends)
 
 
 @contextmanager
 def cluster(home: Path, groups: int, quota: float) -> Iterator[RaftGroups]:
-    """With the volume vN in each group N. `quota`: of a core, for each group."""
+    """Run a cluster with volume vN in each group N. Each group is limited to the fraction `quota` of a core."""
     with ExitStack() as stack:
         enter = [stack.enter_context(cpu_quota(f"{groups}-{number}", quota)) for number in range(groups)]
-        made = stack.enter_context(raft_groups(home, groups))
-        with made.supervisor.admin() as client:
+        servers = stack.enter_context(raft_groups(home, groups))
+        with servers.supervisor.admin() as client:
             for number in range(1, groups + 1):
-                create_volume(client, f"v{number}", {"store": made.store, "backup_interval_s": 0}, group=number)
-        for limit, pid in zip(enter, made.pids, strict=True):
+                create_volume(client, f"v{number}", {"store": servers.store, "backup_interval_s": 0}, group=number)
+        for limit, pid in zip(enter, servers.pids, strict=True):
             limit(pid)
-        yield made
+        yield servers
 
 
-async def _change(session: load.Session, directory: int, first: int, done: list[int]) -> None:
-    """Until it is cancelled. It appends the size of each batch to `done`."""
+async def _change(session: load.Session, directory: int, first: int, batch_sizes: list[int]) -> None:
+    """Create and remove files until cancelled, and append the size of each finished batch to `batch_sizes`."""
     while True:
         for op in (load.OPS["create"], load.OPS["unlink"]):
             requests = [op.request(directory, number) for number in range(first, first + _FILES)]
             await session.run(requests, change=True, in_flight=_FILES, holds=op.holds)
-            done.append(_FILES)
+            batch_sizes.append(_FILES)
 
 
 async def run(servers: RaftGroups, case: Case, seconds: float) -> Run:
-    done: list[int] = []
+    batch_sizes: list[int] = []
     with ExitStack() as stack:
         messages = stack.enter_context(closing(Messages(servers.ports)))
 
         async def rates(wait_s: float) -> list[float]:
             def totals() -> tuple[float, ...]:
-                return time.monotonic(), sum(done), cpu_s(servers.pids), time.process_time(), messages.count()
+                return time.monotonic(), sum(batch_sizes), cpu_s(servers.pids), time.process_time(), messages.count()
 
             before = totals()
             await asyncio.sleep(wait_s)
-            took_s, *used = [new - old for new, old in zip(totals(), before, strict=True)]
-            return [one / took_s for one in used]
+            took_s, *deltas = [new - old for new, old in zip(totals(), before, strict=True)]
+            return [delta / took_s for delta in deltas]
 
-        idle_messages, tls = (await rates(seconds))[-1], servers.supervisor.plan.client_tls.context().current()
+        idle_messages = (await rates(seconds))[-1]
+        tls = servers.supervisor.plan.client_tls.context().current()
         work, directory = [], 0
         for number in range(case.groups * SESSIONS_EACH):
             group = case.groups if case.is_hot else number % case.groups + 1
             session = stack.enter_context(closing(await load.Session.attach(servers.listen(group), f"v{group}", tls)))
             messages.own.add(session.port)
             if not (case.is_hot and directory):
-                made = await session.ask(load.mkdir(session.root, secrets.token_hex(8).encode()), change=True)
-                directory = int.from_bytes(made.attr[:8], "little")
+                response = await session.ask(load.mkdir(session.root, secrets.token_hex(8).encode()), change=True)
+                directory = int.from_bytes(response.attr[:8], "little")
             work.append((session, directory, number * _FILES))
-        tasks = [asyncio.create_task(_change(*one, done)) for one in work]
+        tasks = [asyncio.create_task(_change(*arguments, batch_sizes)) for arguments in work]
         await asyncio.sleep(_WARM_S)
         changes, servers_cpu, load_cpu, busy_messages = await rates(seconds)
         for task in tasks:
@@ -148,7 +152,7 @@ async def run(servers: RaftGroups, case: Case, seconds: float) -> Run:
 
 
 def measure(home: Path, groups: int, quota: float, seconds: float, rounds: int) -> dict[Case, list[Run]]:
-    """The runs of one group, of `groups`, and of one directory in those. Raises BenchError and ClientError."""
+    """Measure one group, `groups` groups, and `groups` groups with one hot directory. Raises BenchError and ClientError."""
     runs: dict[Case, list[Run]] = {case: [] for case in (Case(1), Case(groups), Case(groups, is_hot=True))}
     with ExitStack() as stack:
         clusters = {size: stack.enter_context(cluster(home / str(size), size, quota)) for size in (1, groups)}
@@ -158,21 +162,21 @@ def measure(home: Path, groups: int, quota: float, seconds: float, rounds: int) 
 
 
 def gains(runs: Mapping[Case, Sequence[Run]], case: Case) -> list[float]:
-    """For each round: how many times as fast as one group."""
-    return [many.changes / one.changes for many, one in zip(runs[case], runs[Case(1)], strict=True)]
+    """Return each round's speedup over a single group."""
+    return [scaled.changes / baseline.changes for scaled, baseline in zip(runs[case], runs[Case(1)], strict=True)]
 
 
 def table(runs: Mapping[Case, Sequence[Run]]) -> str:
     head = "| changes in | groups | a second | times one group | range | goal | CPU for a change | CPU of the load "
     lines = [f"{head}| messages a second | a second when idle | for a change |", "|---" * 11 + "|"]
-    for case, some in runs.items():
-        mid, gain = Run(*map(statistics.median, zip(*some, strict=True))), gains(runs, case)
+    for case, case_runs in runs.items():
+        median, gain = Run(*map(statistics.median, zip(*case_runs, strict=True))), gains(runs, case)
         times = f"{statistics.median(gain):.1f} | {min(gain):.1f} to {max(gain):.1f}" if case.groups > 1 else " | "
         goal = GOAL if case.groups > 1 and not case.is_hot else ""
-        cpu = f"{mid.servers_cpu / mid.changes * 1e6:.0f} µs | {mid.load_cpu:.1%}"
-        sent = f"{mid.messages:.0f} | {mid.idle_messages:.0f} | {mid.messages / mid.changes:.3f}"
+        cpu = f"{median.servers_cpu / median.changes * 1e6:.0f} µs | {median.load_cpu:.1%}"
+        messages = f"{median.messages:.0f} | {median.idle_messages:.0f} | {median.messages / median.changes:.3f}"
         place = "one directory" if case.is_hot else "a directory for each session"
-        lines.append(f"| {place} | {case.groups} | {mid.changes:,.0f} | {times} | {goal} | {cpu} | {sent} |")
+        lines.append(f"| {place} | {case.groups} | {median.changes:,.0f} | {times} | {goal} | {cpu} | {messages} |")
     return "\n".join(lines)
 
 

@@ -48,13 +48,15 @@ from keelfs.raft.offline.founding import STATE_NAME
 VOLUME: Final = "big"
 VALUE_BYTES: Final = 8 << 10
 WRITERS: Final = 64
-#: The achieved rate may be this much of the wanted one.
+#: The lowest acceptable ratio of the achieved rate to the target rate.
 RATE_MIN: Final = 0.95
-_MADE: Final = "was made for a follower"  # raft/image/transfer.py
+_IMAGE_LOG_MESSAGE: Final = "was made for a follower"  # raft/image/transfer.py
 
 
 def pairs(small: LayeredStore, files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
-    """A state with this many files, in key order. The core creates the first file in `small`; the others are copies of it."""
+    """Return the pairs of a state with this many files, in key order. The core creates one file in `small`; the rest are
+    copies.
+    """
     cred = ops.Cred(0, 0, skip_checks=True)
 
     def apply(op: ops.Op) -> ops.Result:
@@ -65,18 +67,20 @@ def pairs(small: LayeredStore, files: int, store: str) -> Iterator[tuple[bytes, 
 
     volume = apply(ops.CreateVolume(VOLUME, settings.fill(f'{{"store": "{store}", "backup_interval_s": 0}}', "1"), 0, 0, 0o755))
     root = reads.volume(small, volume.first).root
-    made = apply(ops.MkNod(parent=root, name=name_of(0), mode=0o100644, umask=0, rdev=0, cred=cred))
-    first, parent = made.inode, made.parent
+    mknod_result = apply(ops.MkNod(parent=root, name=name_of(0), mode=0o100644, umask=0, rdev=0, cred=cred))
+    first, parent = mknod_result.inode, mknod_result.parent
     assert first is not None
     assert parent is not None
-    accounting, kind, copies = UsageAccounting(small, first.ctime_ns), first.mode >> 12, range(1, files)
+    accounting = UsageAccounting(small, first.ctime_ns)
+    kind = first.mode >> 12
+    copies = range(1, files)
     accounting.charge(first, Cost(files=len(copies)))
     accounting.add_to_directory(root, Cost(files=len(copies)))
     accounting.close()
     directory.store(small, parent._replace(next_cookie=parent.next_cookie + len(copies)))
     small.put(keys.NEXT_INO, codec.encode_counter(first.ino + files))
     small.mark_applied(1)
-    inode, ino, cookie = codec.encode_inode(first), first.ino, made.first
+    inode, ino, cookie = codec.encode_inode(first), first.ino, mknod_result.first
     return heapq.merge(
         list(small.full_scan()),  # another thread reads the result
         ((keys.dentry(root, name_of(n)), codec.encode_dentry(ino + n, kind, cookie + n)) for n in copies),
@@ -100,7 +104,7 @@ async def write_state(data: Path, files: int, store: str) -> None:
 
 
 def new_node(name: str) -> NodeSettings:
-    """On free ports of this machine."""
+    """Return the settings for a node on free local ports."""
     with ExitStack() as stack:
         ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)]
     listen, admin, peer = (f"127.0.0.1:{port}" for port in ports)
@@ -124,7 +128,7 @@ def _start(stack: ExitStack, home: Path, node: NodeSettings) -> AdminClient:
 
 
 class Load:
-    """Overwrites attributes on a schedule. `logged`: the bytes of the acknowledged values; the log has a little more."""
+    """Overwrites extended attributes at a fixed rate. `logged` counts the acknowledged bytes, without the log's overhead."""
 
     def __init__(self, client: MetaClient, bytes_per_s: float) -> None:
         self.logged = 0
@@ -134,8 +138,8 @@ class Load:
         self._next_s = time.monotonic()
 
     async def write(self, number: int) -> None:
-        found = await self._client.read(pb.Request(lookup=pb.Lookup(parent=self._client.root, name=name_of(number))))
-        ino = int.from_bytes(found.attr[:8], "little")
+        response = await self._client.read(pb.Request(lookup=pb.Lookup(parent=self._client.root, name=name_of(number))))
+        ino = int.from_bytes(response.attr[:8], "little")
         while True:
             self._next_s += self._step_s
             await asyncio.sleep(self._next_s - time.monotonic())
@@ -150,10 +154,10 @@ def _join(stack: ExitStack, home: Path, leader: AdminClient, name: str, timeout_
     """Add a voter, and wait until it has caught up. Raises ClientError, BenchError."""
     node = new_node(name)
     joining.add(leader, home / name, node)
-    joined = _start(stack, home, node)
+    client = _start(stack, home, node)
     joining.promote(leader, name, timeout_s, lambda text: print(text, file=sys.stderr))
     committed = leader.status(brief=True).index_committed
-    _wait(lambda: joined.status(brief=True).index_applied >= committed, timeout_s, f"node {name} has not applied the log")
+    _wait(lambda: client.status(brief=True).index_applied >= committed, timeout_s, f"node {name} has not applied the log")
 
 
 def _wait(is_done: Callable[[], bool], timeout_s: float, failure: str) -> None:
@@ -165,7 +169,7 @@ def _wait(is_done: Callable[[], bool], timeout_s: float, failure: str) -> None:
 
 
 def _images(home: Path) -> int:
-    return sum(log.read_text().count(_MADE) for log in home.glob("*.log"))
+    return sum(log.read_text().count(_IMAGE_LOG_MESSAGE) for log in home.glob("*.log"))
 
 
 def _replace(stack: ExitStack, third: ExitStack, home: Path, leader: AdminClient, timeout_s: float) -> dict[str, Any]:
@@ -176,11 +180,11 @@ def _replace(stack: ExitStack, third: ExitStack, home: Path, leader: AdminClient
     leader.remove_member("n3", force=False)
     _join(stack, home, leader, "n4", timeout_s)
     joined_s = time.monotonic()
-    found = state_comparison.compare(leader, timeout_s, admin)
+    comparison = state_comparison.compare(leader, timeout_s, admin)
     return {
         "images": _images(home) - before,
         "seconds": joined_s - began_s,
-        "equal": found.equal and found.complete,
+        "equal": comparison.equal and comparison.complete,
         "verify_seconds": time.monotonic() - joined_s,
     }
 
@@ -194,7 +198,8 @@ async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options
     load, began_s = Load(client, options.rate * 1e6), time.monotonic()
     writers = [asyncio.create_task(load.write(number)) for number in range(WRITERS)]
     row = await asyncio.to_thread(_replace, stack, third, home, leader, options.timeout)
-    rate, files = load.logged / (time.monotonic() - began_s) / 1e6, leader.status().inodes - 1
+    rate = load.logged / (time.monotonic() - began_s) / 1e6
+    files = leader.status().inodes - 1
     for writer in writers:
         if writer.done():
             raise BenchError(f"a write failed: {writer.exception()}")
@@ -205,7 +210,7 @@ async def _under_load(stack: ExitStack, home: Path, first: NodeSettings, options
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
-    """The row of one run. The nodes' logs stay in the home directory. Raises BenchError, ClientError."""
+    """Run the benchmark and return its row. The nodes' logs stay in the home directory. Raises BenchError, ClientError."""
     home, first = options.home.resolve() / "join", new_node("n1")
     shutil.rmtree(home, ignore_errors=True)
     with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""What work on a large tree costs, and how it delays another client: `python -m bench.large_trees`. Needs root, to mount.
+"""Measures operations on a large tree, and how they delay another client: `python -m bench.large_trees`. Mounting needs root.
 
 One server has a tree of empty files. A missed goal is reported, and does not change the exit code.
 """
@@ -28,7 +28,7 @@ from bench.worst.client import Session, ino_of
 from keelfs.admin.node import node_directory
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.admin.volume.formatting import create_volume
-from keelfs.admin_client import asked
+from keelfs.admin_client import cluster_client
 from keelfs.base.errors import ClientError
 
 _KEELFS: Final = (sys.executable, "-m", "keelfs")
@@ -45,7 +45,7 @@ def _seconds(work: Callable[[], object]) -> float:
 
 
 class Site:
-    """A server with one volume, until `stack` ends. Methods raise BenchError, ClientError."""
+    """A server with one volume, which runs until `stack` is closed. Methods raise BenchError, ClientError."""
 
     server: subprocess.Popen[bytes]
 
@@ -59,7 +59,7 @@ class Site:
             self.home / "meta", replace(join.new_node("n1"), listen=self._address, admin=f"127.0.0.1:{self._port + 1}")
         )
         self.start()
-        with asked(self.url, "") as client:
+        with cluster_client(self.url, "") as client:
             create_volume(client, _VOLUME, {"store": f"file://{self.home}/objects", "backup_interval_s": 0})
 
     def start(self) -> None:
@@ -67,7 +67,7 @@ class Site:
         self.server = spawn([*_KEELFS, "server", f"--data={self.home}/meta", "--session-ttl=1h"], log)
         self._stack.callback(stop, [self.server])
         wait_until(lambda: answers(self._port + 1), "the server does not start", log)
-        with asked(self.url, "") as client:
+        with cluster_client(self.url, "") as client:
             client.finalize()  # waits until the server leads
 
     def session(self) -> closing[Session]:
@@ -80,20 +80,20 @@ class Site:
             for first in range(0, files, _FILES_EACH):
                 parent = ino_of(session.do("mkdir", parent=top, name=b"d%d" % first, mode=0o755))
                 fields = {"parent": parent, "mode": stat.S_IFREG | 0o644}
-                session.all(("mknod", {**fields, "name": b"f%d" % at}) for at in range(min(_FILES_EACH, files - first)))
+                session.all(("mknod", {**fields, "name": b"f%d" % number}) for number in range(min(_FILES_EACH, files - first)))
         return top
 
     def beside(self, work: Callable[[], object]) -> tuple[float, list[float]]:
-        """Return the seconds of the work, and those of each change that another client makes meanwhile."""
+        """Run `work` while another client makes changes. Return its duration and the latency of each change, in seconds."""
         ino = self.fill(os.urandom(8).hex().encode(), 0)
         processes.await_idle([self.server.pid])
         with self.session() as session, ThreadPoolExecutor(1) as thread:
-            working = thread.submit(_seconds, work)
+            future = thread.submit(_seconds, work)
             waits_s: list[float] = []
-            while not (waits_s and working.done()):
+            while not (waits_s and future.done()):
                 waits_s.append(_seconds(lambda: session.do("setxattr", ino=ino, name=b"user.other", value=os.urandom(8))))
                 time.sleep(0.002)
-            return working.result(), waits_s
+            return future.result(), waits_s
 
 
 def cloning(site: Site, files: int) -> Iterator[Row]:
@@ -125,7 +125,7 @@ def dumping(site: Site) -> Iterator[Row]:
 
 def removing(site: Site, files: int) -> Iterator[Row]:
     def remove() -> None:
-        with asked(site.url, "") as client:
+        with cluster_client(site.url, "") as client:
             top = client.remove_tree(_VOLUME, b"tree", skip_trash=True).ino
             with suppress(ClientError):  # the top is removed last
                 while True:

@@ -1,6 +1,6 @@
 """`python -m bench.lifecycle`: `keelfs usage` and `keelfs find` against du(1) and find(1), and other clients during a policy.
 
-du and find run on a new mount, in a part of the directories; their time is scaled to the whole tree. The policies run on a copy
+du and find run on a new mount, on some of the directories; their time is scaled to the whole tree. The policies run on a copy
 of the state. The goals: each command is at least 10 times as fast, and a purge removes files as fast as one mount creates them.
 """
 
@@ -31,7 +31,7 @@ SPEEDUP_MIN: Final = 10
 PURGED_MAX: Final = 100_000
 _KEELFS: Final = (sys.executable, "-m", "keelfs")
 _PURGE: Final = "a pass that removes 9% of the files"
-#: A command, and the policy for it. The last one removes only empty files that the other client does not look up.
+#: Each load's command and policy. The last policy removes only empty files that the other client does not look up.
 LOADS: Final = {
     "`keelfs usage`": ("usage", ""),
     "a pass that removes nothing": ("policy run", "remove unmodified=1s larger=1G"),
@@ -40,7 +40,10 @@ LOADS: Final = {
 
 
 class Race(NamedTuple):
-    """`PATH` stands for the directories. `share`: of the files, which the commands count or list."""
+    """A keelfs command and the standard tool that it is compared with.
+
+    `PATH` in the command lines stands for the directories. `share` is the fraction of the files that they count or list.
+    """
 
     ours: str
     theirs: str
@@ -66,21 +69,22 @@ def _mounted(home: Path, url: str) -> Iterator[int]:
 
 
 def _timed(line: str, paths: Sequence[str], pids: Sequence[int], program: Sequence[str] = ()) -> tuple[float, float, str]:
-    """A command's seconds, its CPU time with that of the processes, and its output."""
+    """Run a command. Return its duration, the CPU seconds that it and `pids` used, and its output."""
     before, _, after = line.partition("PATH")
     began_s, cpu_s = time.monotonic(), processes.cpu_s(pids) + processes.children_cpu_s()
-    said = programs.run([*program, *before.split(), *paths, *after.split()])
-    return time.monotonic() - began_s, processes.cpu_s(pids) + processes.children_cpu_s() - cpu_s, said
+    output = programs.run([*program, *before.split(), *paths, *after.split()])
+    return time.monotonic() - began_s, processes.cpu_s(pids) + processes.children_cpu_s() - cpu_s, output
 
 
 def _race(race: Race, home: Path, url: str, pid: int, files: int, sample: int) -> str:
     with _mounted(home, url) as mount:
-        some = [f"{home}/mnt/d{number:07}" for number in range(sample // FILES_EACH)]
-        their_s, their_cpu_s, _ = _timed(race.theirs, some, [pid, mount])
-        our_s, our_cpu_s, said = _timed(race.ours, [f"{home}/mnt"], [pid, mount], _KEELFS)
-    if (json.loads(said)["total"]["files"] if "--json" in race.ours else said.count("\n")) != round(files * race.share):
-        raise BenchError(f"keelfs {race.ours} has missed files: {said[-500:]}")
-    ratio = (their_s := their_s * files / sample) / our_s
+        sample_dirs = [f"{home}/mnt/d{number:07}" for number in range(sample // FILES_EACH)]
+        their_s, their_cpu_s, _ = _timed(race.theirs, sample_dirs, [pid, mount])
+        our_s, our_cpu_s, output = _timed(race.ours, [f"{home}/mnt"], [pid, mount], _KEELFS)
+    if (json.loads(output)["total"]["files"] if "--json" in race.ours else output.count("\n")) != round(files * race.share):
+        raise BenchError(f"keelfs {race.ours} has missed files: {output[-500:]}")
+    their_s = their_s * files / sample
+    ratio = their_s / our_s
     return (
         f"| `keelfs {race.ours}` | {our_s:.1f} s | {our_cpu_s * 1e6 / files:.1f} µs | `{race.theirs}` | {their_s:.1f} s "
         f"| {their_cpu_s * 1e6 / sample:.1f} µs | {ratio:.1f}{', **missed**' * (ratio < SPEEDUP_MIN)} |"
@@ -88,7 +92,7 @@ def _race(race: Race, home: Path, url: str, pid: int, files: int, sample: int) -
 
 
 def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
-    """Compare the p99 of another client's lookups before a load with that during it, for at most `seconds`."""
+    """Compare another client's p99 lookup latency before and during a load, which runs for at most `seconds`."""
     words, policy = LOADS[load]
     with (
         server(data) as (_, address, admin),
@@ -96,11 +100,13 @@ def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
         closing(Client(address, files // FILES_EACH)) as client,
     ):
         calls.set_volume("big", '{"trash_days": 1}')
-        client.ask(cached := [client.lookup() for _ in range(200)])
-        until_s, inodes = time.monotonic() + seconds / 2, calls.volume("big").inodes_used
+        cached = [client.lookup() for _ in range(200)]
+        client.ask(cached)
+        until_s = time.monotonic() + seconds / 2
+        inodes = calls.volume("big").inodes_used
         idle_us = maintenance.lookup_latencies(client, cached, lambda: time.monotonic() < until_s)["p99_us"]
         if policy:
-            calls.set_policy("big", b"", policy)  # the command's preview would take as long as a pass
+            calls.set_policy("big", b"", policy)  # not through the CLI, whose preview takes as long as a pass
         began_s, log = time.monotonic(), data.with_name("load.log")
         tool = programs.spawn([*_KEELFS, *words.split(), f"keel://{address}/big", "--admin", admin], log)
         try:
@@ -110,7 +116,8 @@ def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
                 raise BenchError(f"keelfs {words} has failed: {log.read_text()[-500:]}")
         finally:
             programs.stop([tool])
-        ratio, removed = busy["p99_us"] / idle_us, inodes - calls.volume("big").inodes_used
+        ratio = busy["p99_us"] / idle_us
+        removed = inodes - calls.volume("big").inodes_used
         if (removed > 0) != (load == _PURGE):
             raise BenchError(f"{load} has removed {removed} files, so its latencies would mislead")
         return (
@@ -128,20 +135,23 @@ def _create(top: Path, files: int) -> None:
 
 
 def purges(home: Path, files: int) -> Iterator[str]:
-    """Compare the ways to remove files with their creation by one mount, on a new server. Raises BenchError."""
+    """Compare each way of removing files with the rate at which one mount creates them, on a new server. Raises BenchError."""
     with server(home / "meta") as (pid, address, admin), closing(AdminClient(admin)) as calls:
         create_volume(calls, "purge", {"store": f"file://{home}/objects", "trash_days": 1, "backup_interval_s": 0})
-        os.environ["KEELFS_ADMIN"], top, rates = admin, home / "mnt", list[float]()
+        os.environ["KEELFS_ADMIN"] = admin
+        top = home / "mnt"
+        rates: list[float] = []
 
-        def row(what: str, work: Callable[[], object], files_left: int) -> str:
+        def row(title: str, work: Callable[[], object], files_left: int) -> str:
             began_s, cpu_s = time.monotonic(), processes.cpu_s([pid])
             work()
             programs.run(["sync", str(top)])
             rates.append(files / (time.monotonic() - began_s))
-            cpu_us, ratio = (processes.cpu_s([pid]) - cpu_s) * 1e6 / files, rates[-1] / rates[0]
+            cpu_us = (processes.cpu_s([pid]) - cpu_s) * 1e6 / files
+            ratio = rates[-1] / rates[0]
             if sum(len(names) for tree in (top, top / ".trash") for _, _, names in os.walk(tree)) != files_left:
-                raise BenchError(f"{what} has missed files")
-            return f"| {what} | {rates[-1]:,.0f} | {cpu_us:.0f} µs | {ratio:.1f}{', **missed**' * (ratio < 1)} |"
+                raise BenchError(f"{title} has missed files")
+            return f"| {title} | {rates[-1]:,.0f} | {cpu_us:.0f} µs | {ratio:.1f}{', **missed**' * (ratio < 1)} |"
 
         def command(*words: str) -> Callable[[], str]:
             return partial(programs.run, list(words))
@@ -158,20 +168,21 @@ def purges(home: Path, files: int) -> Iterator[str]:
 
 
 def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
-    """The lines of the report. Raises BenchError."""
+    """Run the benchmark, and yield the lines of its report. Raises BenchError."""
     if not (home / "filled").exists():
         maintenance.fill(home, files)
         (home / "filled").touch()
     yield f"{files:,} files, {os.cpu_count()} cores. du and find read {sample:,} of them, and their times are scaled up.\n"
     yield "| command | time | CPU a file | on a cold mount | time | CPU a file | ratio |\n|---|---|---|---|---|---|---|"
     for race in RACES:
-        with server(home / "meta") as (pid, address, admin):  # a new one, because it caches the sample's listings
+        with server(home / "meta") as (pid, address, admin):  # restart the server to drop its cached listings
             os.environ["KEELFS_ADMIN"] = admin
             yield _race(race, home, f"keel://{address}/big", pid, files, sample)
     yield "\n| lookups of another client during | measured for | files removed | p99 | idle p99 | ratio |\n" + "|---" * 6 + "|"
     for load in LOADS:
         with tempfile.TemporaryDirectory(dir=home) as scratch:
-            shutil.copytree(home / "meta", copy := Path(scratch, "meta"), ignore=shutil.ignore_patterns(copy_guard.FILE_NAME))
+            copy = Path(scratch, "meta")
+            shutil.copytree(home / "meta", copy, ignore=shutil.ignore_patterns(copy_guard.FILE_NAME))
             os.sync()
             yield _disturbance(load, copy, files, seconds)
     with tempfile.TemporaryDirectory(dir=home) as scratch:
@@ -188,7 +199,9 @@ def main() -> int:
     parser.add_argument("--record", action="store_true", help="write the tables into docs/scale.md")
     args = parser.parse_args()
     files, sample = (max(count // FILES_EACH, 1) * FILES_EACH for count in (args.files, min(args.sample, args.files)))
-    (home := Path(args.home, f"keelfs-lifecycle-{files}" + ("" if args.keep else f"-{os.getpid()}"))).mkdir(exist_ok=True)
+    suffix = "" if args.keep else f"-{os.getpid()}"
+    home = Path(args.home, f"keelfs-lifecycle-{files}{suffix}")
+    home.mkdir(exist_ok=True)
     lines = []
     try:
         for line in run(home, files, sample, args.seconds):

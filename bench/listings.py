@@ -35,7 +35,10 @@ _SECRET: Final = "the-secret-of-the-benchmark"
 
 
 class Site:
-    """A server with `keys` files in the bucket `all`, and its gateway, until `stack` ends. Raises BenchError, ClientError."""
+    """A server with `keys` files in the bucket `all`, and its gateway. Both run until `stack` is closed.
+
+    Raises BenchError, ClientError.
+    """
 
     def __init__(self, stack: ExitStack, keys: int) -> None:
         node, self._port = Node(stack, keys), free_port_pair()
@@ -60,10 +63,12 @@ class Site:
         )
 
     def page(self, first: int) -> list[float]:
-        """List from the key with this number on. Returns the seconds of the clock, the gateway and the server."""
+        """List one page, starting at key number `first`. Return the elapsed seconds, and the gateway's and server's CPU
+        seconds.
+        """
         # The prefix leaves out the directory that `Node` makes.
-        asked = {"Bucket": "all", "Prefix": "file-", "StartAfter": join.name_of(first - 1).decode() if first else ""}
-        url = urlsplit(self._signer.generate_presigned_url("list_objects_v2", asked))
+        parameters = {"Bucket": "all", "Prefix": "file-", "StartAfter": join.name_of(first - 1).decode() if first else ""}
+        url = urlsplit(self._signer.generate_presigned_url("list_objects_v2", parameters))
         before = self._times()
         with closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=600)) as connection:
             connection.request("GET", f"{url.path}?{url.query}")
@@ -77,8 +82,8 @@ class Site:
         return [time.monotonic(), *[cpu_s([pid]) for pid in self.pids]]
 
 
-def _row(what: str, pages: Sequence[list[float]]) -> str:
-    return f"| {what} | " + " | ".join(f"{statistics.median(column) * 1e3:,.0f}" for column in zip(*pages, strict=True)) + " |"
+def _row(title: str, pages: Sequence[list[float]]) -> str:
+    return f"| {title} | " + " | ".join(f"{statistics.median(column) * 1e3:,.0f}" for column in zip(*pages, strict=True)) + " |"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -92,7 +97,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         with ExitStack() as stack:
             site = Site(stack, options.keys)
             first = _row("the first, as the gateway's first request", [site.page(0)])
-            middle = _row("from the middle", [site.page(options.keys // 2 + at * PAGE) for at in range(options.rounds)])
+            middle = _row("from the middle", [site.page(options.keys // 2 + number * PAGE) for number in range(options.rounds)])
             memory_mib = memory_bytes(site.pids[0])[0] >> 20
     except (BenchError, ClientError) as error:
         print(f"bench: {error}", file=sys.stderr)

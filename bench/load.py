@@ -1,10 +1,10 @@
-"""A client that costs little: one session on the framed stream, requests made before the clock starts, no task per request.
+"""A lightweight load generator: one session, requests encoded before timing starts, and no task per request.
 
-What is measured is the server; a load generator that needs as much CPU as the server would measure itself on a small machine.
-Rules:
-- `in_flight` requests wait at any time: as many new ones are sent, in one frame, as a read brought answers.
-- It behaves as a mount does: answered results are acknowledged, created files are released.
-- An errno, and the end of the stream, end the benchmark.
+It must use much less CPU than the server, or on a small machine the benchmark would measure the generator.
+
+- It keeps `in_flight` requests outstanding: after each read, it sends one frame with as many requests as were answered.
+- Like a mount, it acknowledges results and releases the files that it has created.
+- An error response or a closed stream fails the benchmark.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def unlink(parent: int, number: int) -> pb.Request:
 class Op(NamedTuple):
     """A kind of request."""
 
-    request: Callable[[int, int], pb.Request]  # of a directory and a number
+    request: Callable[[int, int], pb.Request]  # builds a request from a directory's inode and a file number
     change: bool
     holds: bool  # the session holds the inode until it is released
 
@@ -53,7 +53,7 @@ OPS = {"create": Op(create, True, True), "lookup": Op(lookup, False, False), "un
 
 
 class Session(asyncio.Protocol):
-    """One session of one volume. `attach`, then one `run` at a time, `close`."""
+    """A session on one volume. Call `attach`, then `run` (one call at a time), and finally `close`."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -67,7 +67,7 @@ class Session(asyncio.Protocol):
 
     @classmethod
     async def attach(cls, address: str, volume: str, tls: ssl.SSLContext | None) -> Session:
-        """Raises BenchError, OSError."""
+        """Connect and open a session. Raises BenchError, OSError."""
         host, _, port = address.rpartition(":")
         transport, session = await asyncio.get_running_loop().create_connection(cls, host, int(port), ssl=tls)
         session._transport = transport
@@ -78,19 +78,19 @@ class Session(asyncio.Protocol):
 
     @property
     def port(self) -> int:
-        """Of this end of the connection."""
+        """The local port of the connection."""
         assert self._transport is not None
         return int(self._transport.get_extra_info("sockname")[1])
 
     async def ask(self, request: pb.Request, *, change: bool) -> pb.Response:
-        """One request alone."""
+        """Send a single request and return its response."""
         answered = await self.run([request], change=change, in_flight=1)
         assert answered.last is not None
         return answered.last
 
     async def run(self, requests: Sequence[pb.Request], *, change: bool, in_flight: int, holds: bool = False) -> Answered:
-        """All of them, and when. Their ids (and seqs) are set here. Raises BenchError."""
-        self._require()
+        """Send all requests and return their timings. This assigns their IDs, and the seqs of changes. Raises BenchError."""
+        self._raise_if_failed()
         first = self._next_id
         self._next_id += len(requests)
         pieces = []
@@ -112,7 +112,7 @@ class Session(asyncio.Protocol):
             self._transport.abort()  # the shutdown of TLS could outlast the event loop
 
     def _send(self, run: _Run, count: int) -> None:
-        """The next requests, as one frame: messages of protobuf may be concatenated."""
+        """Send the next `count` requests in one frame. Concatenating encoded protobuf messages merges them."""
         pieces, released = run.take(count, time.perf_counter())
         if not pieces and not released:
             return
@@ -146,20 +146,23 @@ class Session(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._fail(f"the connection is lost: {exc or 'closed by the server'}")
 
-    def _require(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._failure is not None:
             raise BenchError(self._failure)
 
-    def _fail(self, why: str) -> None:
-        self._failure = self._failure or why
+    def _fail(self, reason: str) -> None:
+        self._failure = self._failure or reason
         for future in (self._attached, self._run.done if self._run is not None else None):
             if future is not None and not future.done():
-                future.set_exception(BenchError(why))
+                future.set_exception(BenchError(reason))
                 return
 
 
 class Answered(NamedTuple):
-    """Seconds of each request, in the order of answers; of all together; of this process's CPU; the last response."""
+    """The result of a run: each latency in response order, the total time, this process's CPU time, and the last response.
+
+    All times are in seconds.
+    """
 
     latencies: list[float]
     seconds: float
@@ -168,7 +171,7 @@ class Answered(NamedTuple):
 
 
 class _Run:
-    """The requests of one run: which are sent, which answered."""
+    """Tracks which requests of a run have been sent and answered."""
 
     def __init__(self, pieces: list[bytes], first: int, holds: bool, done: asyncio.Future[None]) -> None:
         self._pieces = pieces
@@ -183,7 +186,7 @@ class _Run:
         self.done = done
 
     def take(self, count: int, now: float) -> tuple[list[bytes], list[int]]:
-        """The next requests to send, and inodes that are not held any more."""
+        """Return the next requests to send, and the inodes to release."""
         sent = len(self._sent_at)
         pieces = self._pieces[sent : sent + count]
         self._sent_at += [now] * len(pieces)
@@ -191,9 +194,9 @@ class _Run:
         return pieces, released
 
     def answer(self, response: pb.Response, now: float) -> None:
-        at = response.id - self._first
-        self.latencies.append(now - self._sent_at[at])
-        self._is_answered[at] = 1
+        index = response.id - self._first
+        self.latencies.append(now - self._sent_at[index])
+        self._is_answered[index] = 1
         unanswered = self._is_answered.find(0, self.acked + 1 - self._first)
         self.acked = self._first + (unanswered if unanswered >= 0 else len(self._pieces)) - 1
         if self._holds:
@@ -207,9 +210,9 @@ class _Run:
 
 def _varint(value: int) -> bytes:
     """Protobuf's base-128 encoding."""
-    found = bytearray()
+    encoded = bytearray()
     while value > 0x7F:
-        found.append(value & 0x7F | 0x80)
+        encoded.append(value & 0x7F | 0x80)
         value >>= 7
-    found.append(value)
-    return bytes(found)
+    encoded.append(value)
+    return bytes(encoded)

@@ -31,24 +31,27 @@ from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.protos import meta_pb2 as pb
 
-#: The arguments of `keelfs`, and whether the JSON that it writes is right for so many files.
+#: Each tool's `keelfs` arguments, and a check of its output against the number of files.
 TOOLS: Final[dict[str, tuple[str, Callable[[str, int], bool]]]] = {
-    "verify": ("cluster verify {url}", lambda said, files: True),
-    "dump": ("volume dump {url} {scratch}/dump", lambda said, files: True),
-    "gc": ("gc {url} --json", lambda said, files: json.loads(said)["live"]["objects"] == files // 10),
-    "fsck": ("fsck {url} --json", lambda said, files: json.loads(said)["objects"] == files // 10),
+    "verify": ("cluster verify {url}", lambda output, files: True),
+    "dump": ("volume dump {url} {scratch}/dump", lambda output, files: True),
+    "gc": ("gc {url} --json", lambda output, files: json.loads(output)["live"]["objects"] == files // 10),
+    "fsck": ("fsck {url} --json", lambda output, files: json.loads(output)["objects"] == files // 10),
 }
 FSCK_BYTES_MAX: Final = 2 << 30
 #: The processes' own memory, which the limit adds to the page cache.
 PROCESS_BYTES: Final = 256 << 20
 #: The state, and two copies of it for fsck.
-_DISK_BYTES_A_FILE: Final = 650
+_DISK_BYTES_PER_FILE: Final = 650
 _IDLE_S: Final = 10.0
 _STATE: Final = "meta/state/data.mdb"
 
 
 class Row(NamedTuple):
-    """CPU time and memory include child processes. `server_cpu_s` includes the lookups. `peak_bytes`: not backed by files."""
+    """The result for one tool.
+
+    CPU time and memory include child processes. `server_cpu_s` includes the lookups. `peak_bytes` counts only anonymous memory.
+    """
 
     tool: str
     seconds: float
@@ -64,23 +67,23 @@ class Row(NamedTuple):
         return self.p99_us / self.idle_p99_us
 
 
-def lookup_latencies(client: Client, cached: Sequence[pb.Request], goes_on: Callable[[], bool]) -> dict[str, float]:
-    taken = []
+def lookup_latencies(client: Client, cached: Sequence[pb.Request], should_continue: Callable[[], bool]) -> dict[str, float]:
+    latencies_s = []
     for request in cycle(cached):
         began_s = time.monotonic()
         if client.ask([request])[0].errno:
             raise BenchError("a cached name was not found")
-        taken.append(time.monotonic() - began_s)
-        if not goes_on():
+        latencies_s.append(time.monotonic() - began_s)
+        if not should_continue():
             break
         time.sleep(0.005)
-    return percentiles(taken)
+    return percentiles(latencies_s)
 
 
 def _watch_memory(tool: subprocess.Popen[bytes], sizes: list[int]) -> None:
-    """Pages that forked processes share count once for each."""
+    """Sample the memory of a tool and its children into `sizes`. Shared pages are counted once per process."""
     while tool.returncode is None:
-        with suppress(OSError):  # one has just ended
+        with suppress(OSError):  # a process has just exited
             children = Path(f"/proc/{tool.pid}/task/{tool.pid}/children").read_text().split()
             sizes.append(sum(processes.memory_bytes(pid)[1] for pid in (tool.pid, *map(int, children))))
         time.sleep(0.2)
@@ -95,7 +98,7 @@ def fill(home: Path, files: int) -> None:
 
 def measure(home: Path, files: int, name: str, memory_bytes: int) -> Row:
     """Start the node with an empty page cache, and run one tool. Raises BenchError."""
-    with open(home / _STATE, "rb") as file:  # the cgroup must pay for each page
+    with open(home / _STATE, "rb") as file:  # evict the file, so that its pages are charged to the cgroup
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     with (
         limited(memory_bytes, home, 0) as enter,
@@ -108,9 +111,11 @@ def measure(home: Path, files: int, name: str, memory_bytes: int) -> Row:
         until_s = time.monotonic() + _IDLE_S
         idle = lookup_latencies(client, cached, lambda: time.monotonic() < until_s)
 
-        (arguments, is_right), output = TOOLS[name], Path(scratch, "output")
+        arguments, is_right = TOOLS[name]
+        output = Path(scratch, "output")
         words = [word.format(url=f"keel://{address}/big", scratch=scratch) for word in arguments.split()]
-        command, sizes = ["chrt", "--idle", "0", sys.executable, "-m", "keelfs", *words, "--admin", admin], [0]
+        command = ["chrt", "--idle", "0", sys.executable, "-m", "keelfs", *words, "--admin", admin]
+        sizes = [0]
         began_s, cpu_s, server_cpu_s = time.monotonic(), processes.children_cpu_s(), processes.cpu_s([pid])
         with open(output, "wb") as out:
             tool = subprocess.Popen(command, stdout=out, env=os.environ | {"TMPDIR": scratch}, preexec_fn=enter)
@@ -122,8 +127,8 @@ def measure(home: Path, files: int, name: str, memory_bytes: int) -> Row:
             tool.wait()
         if tool.returncode or not is_right(output.read_text(), files):
             raise BenchError(f"{name} ended with {tool.returncode}: {output.read_text()[-500:]}")
-        used = processes.children_cpu_s() - cpu_s, processes.cpu_s([pid]) - server_cpu_s
-        return Row(name, time.monotonic() - began_s, *used, max(sizes), idle["p99_us"], **latencies)
+        cpu_times_s = processes.children_cpu_s() - cpu_s, processes.cpu_s([pid]) - server_cpu_s
+        return Row(name, time.monotonic() - began_s, *cpu_times_s, max(sizes), idle["p99_us"], **latencies)
 
 
 HEAD: Final = """| tool | time | CPU a file: command | server | memory of the command | cached lookup: p50 | p99 | idle p99 \
@@ -139,9 +144,9 @@ def line(row: Row, files: int) -> str:
 
 
 def run(home: Path, files: int, tools: Sequence[str]) -> Iterator[tuple[str, list[Row]]]:
-    """After each tool: the table and its rows, with those of earlier runs in `home`. Raises BenchError."""
+    """Run the tools. After each, yield the table and its rows, including earlier results in `home`. Raises BenchError."""
     if not (results := home / "rows.json").exists():
-        needed = files * _DISK_BYTES_A_FILE // (1 if "fsck" in tools else 3)
+        needed = files * _DISK_BYTES_PER_FILE // (1 if "fsck" in tools else 3)
         if shutil.disk_usage(home).free < needed:
             raise BenchError(f"{home} needs {needed >> 30} GiB of free space; choose another --home, or fewer --files")
         fill(home, files)
@@ -153,22 +158,24 @@ def run(home: Path, files: int, tools: Sequence[str]) -> Iterator[tuple[str, lis
     for name in tools:
         rows[name] = measure(home, files, name, memory)
         results.write_text(json.dumps(rows))
-        yield "\n".join([conditions, HEAD, *(line(rows[one], files) for one in TOOLS if one in rows)]), list(rows.values())
+        yield "\n".join([conditions, HEAD, *(line(rows[tool], files) for tool in TOOLS if tool in rows)]), list(rows.values())
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.maintenance", description=__doc__)
     parser.add_argument(
-        "--files", type=int, default=100_000_000, help=f"each takes up to {_DISK_BYTES_A_FILE} bytes of the disk"
+        "--files", type=int, default=100_000_000, help=f"each takes up to {_DISK_BYTES_PER_FILE} bytes of the disk"
     )
     parser.add_argument("--tools", nargs="*", choices=TOOLS, default=["verify", "gc", "fsck"])
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--keep", action="store_true", help="keep the node and the rows, for a later run with other tools")
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()
-    files, exceeds_memory = args.files // FILES_EACH * FILES_EACH, False
+    files = args.files // FILES_EACH * FILES_EACH
+    exceeds_memory = False
     name = f"keelfs-maintenance-{files}"
-    (home := Path(args.home, name if args.keep else f"{name}-{os.getpid()}")).mkdir(exist_ok=True)
+    home = Path(args.home, name if args.keep else f"{name}-{os.getpid()}")
+    home.mkdir(exist_ok=True)
     try:
         for table, rows in run(home, files, args.tools):
             print(table, end="\n\n", flush=True)

@@ -43,7 +43,7 @@ def _write(size: int, folder: Path, count: int) -> None:
     (folder / "f").unlink()
 
 
-#: Each workload, and its calls in a round.
+#: Each workload, and its number of calls per round.
 _WORK: Final[dict[str, tuple[Callable[[Path, int], None], int]]] = {
     "create, write 100 B, close": (_create, 500),
     "open, close": (_open, 2000),
@@ -52,17 +52,17 @@ _WORK: Final[dict[str, tuple[Callable[[Path, int], None], int]]] = {
 }
 
 
-def _ratio(rounds: int, measure: Callable[[Path], float], own: Path, base: Path) -> float:
-    own_s, base_s = in_turns(rounds, partial(measure, own), partial(measure, base))
-    return statistics.median(own_s) / statistics.median(base_s)
+def _ratio(rounds: int, measure: Callable[[Path], float], subject: Path, baseline: Path) -> float:
+    subject_s, baseline_s = in_turns(rounds, partial(measure, subject), partial(measure, baseline))
+    return statistics.median(subject_s) / statistics.median(baseline_s)
 
 
 def takeover(site: KeelFS, rounds: int, scale: float) -> Iterator[Row]:
     others = [*site.pids()]
-    held = site.add_mount("held", f"--state-dir={site.home}/held.state")
-    os.statvfs(held)  # waits for the worker
+    takeover_mount = site.add_mount("held", f"--state-dir={site.home}/held.state")
+    os.statvfs(takeover_mount)  # waits for the worker
     holder = site.pids()[len(others)]
-    pids = {site.mount: others[-1:], held: processes.with_descendants(holder)}
+    pids = {site.mount: others[-1:], takeover_mount: processes.with_descendants(holder)}
 
     def cpu_s(name: str, mount: Path) -> float:
         work, count = _WORK[name]
@@ -74,11 +74,11 @@ def takeover(site: KeelFS, rounds: int, scale: float) -> Iterator[Row]:
     def pause_s() -> float:
         os.kill(processes.with_descendants(holder)[1], signal.SIGKILL)
         began_s = time.monotonic()
-        os.statvfs(held)
+        os.statvfs(takeover_mount)
         return time.monotonic() - began_s
 
     for name in _WORK:
-        ratio = _ratio(rounds, partial(cpu_s, name), held, site.mount)
+        ratio = _ratio(rounds, partial(cpu_s, name), takeover_mount, site.mount)
         yield Row(f"{name}: CPU time with takeover records, relative to a mount without them", ratio, at_most=4)
     yield Row("the pause of a takeover, s", statistics.median(pause_s() for _ in range(rounds)))
 
@@ -93,14 +93,14 @@ def quotas(site: KeelFS, rounds: int) -> Iterator[Row]:
         return time.monotonic() - began_s
 
     site.add_volume("limited")
-    limited, free = site.add_mount("limited", where="limited") / "a/b/c", site.mount / "a/b/c"
-    for folder in (limited, free):
+    limited, unlimited = site.add_mount("limited", where="limited") / "a/b/c", site.mount / "a/b/c"
+    for folder in (limited, unlimited):
         folder.mkdir(parents=True)
     for path in ("a", "a/b", "a/b/c"):
         run([sys.executable, "-m", "keelfs", "quota", "set", site.url(f"limited/{path}"), "--bytes=1GiB", "--inodes=1M"])
     yield Row(
         "small files: time under three nested quotas, relative to no quota",
-        _ratio(rounds, churn_s, limited, free),
+        _ratio(rounds, churn_s, limited, unlimited),
         at_most=1.15,
     )
 

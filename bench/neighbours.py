@@ -1,4 +1,4 @@
-"""One user's small files beside another user who saturates the store's link: `python -m bench.neighbours`.
+"""Measures one user's small-file latency while another user saturates the store's link: `python -m bench.neighbours`.
 
 It needs root and tc(8), and runs in a network namespace of its own.
 """
@@ -33,10 +33,10 @@ HEAD: Final = (
     "| bottleneck | the neighbour | alone, ms | beside it: median, ms | slowest, ms | goal, ms | the link, MiB/s | |\n"
     "|---|---|---|---|---|---|---|---|"
 )
-_USER, _NEIGHBOUR = 4001, 4002
+_USER, _NEIGHBOR = 4001, 4002
 _CLONE_NEWNET: Final = 0x40000000
 _SMALL: Final = os.urandom(20 << 10)
-#: Four processes run each of these, with their number in $n. All have more to do than the link carries in the meantime.
+#: Four processes run each of these, with their number in $n. Each load outlasts the measurement.
 _LOADS: Final = {
     "writes checkpoints": "head -c 80M /dev/zero > large$n",
     "writes files of 256 KiB": "head -c 80M /dev/zero | split -b 256K - part$n",
@@ -45,7 +45,7 @@ _LOADS: Final = {
 
 
 class Site(KeelFS):
-    """A server, an S3 server, and the link to the latter."""
+    """A KeelFS server and an S3 server, whose link can be throttled."""
 
     @contextmanager
     def slow_link(self) -> Iterator[None]:
@@ -98,19 +98,19 @@ def _row(site: Site, load: str, *, is_link: bool) -> str:
     with site.scope(), ExitStack() as stack:
         others = set(site.pids())
         mount = site.add_mount("shared", *limits)
-        own, theirs = (Path(tempfile.mkdtemp(dir=mount)) for _ in range(2))
-        os.chown(own, _USER, _USER)
-        os.chown(theirs, _NEIGHBOUR, _NEIGHBOUR)
+        user_dir, neighbor_dir = (Path(tempfile.mkdtemp(dir=mount)) for _ in range(2))
+        os.chown(user_dir, _USER, _USER)
+        os.chown(neighbor_dir, _NEIGHBOR, _NEIGHBOR)
         if is_link:
             stack.enter_context(site.slow_link())
-        work = partial(_load, mount) if load.startswith("reads") else partial(_save, own)
+        work = partial(_load, mount) if load.startswith("reads") else partial(_save, user_dir)
         alone_s = statistics.median(_times_s(work, 0, 0.02))
         script = f"for n in 0 1 2 3; do {_LOADS[load]} & done; wait"
-        neighbour = subprocess.Popen(["sh", "-c", script], cwd=theirs, user=_NEIGHBOUR, start_new_session=True)
-        stack.callback(neighbour.wait)
+        neighbor = subprocess.Popen(["sh", "-c", script], cwd=neighbor_dir, user=_NEIGHBOR, start_new_session=True)
+        stack.callback(neighbor.wait)
         for pid in set(site.pids()) - others:  # an unmount would take 20 s to empty the buffer
             stack.callback(os.kill, pid, signal.SIGKILL)
-        stack.callback(os.killpg, neighbour.pid, signal.SIGKILL)
+        stack.callback(os.killpg, neighbor.pid, signal.SIGKILL)
         time.sleep(2)
         began_s, before = time.monotonic(), _carried_bytes()
         times_s = _times_s(work, ROUNDS, 0.23)
@@ -118,7 +118,7 @@ def _row(site: Site, load: str, *, is_link: bool) -> str:
     if rate < RATE / 2:
         raise BenchError(f"the neighbour that {load} has not filled the link; use an idle machine")
     goal_s = 3 * alone_s + BLOCK_S
-    cells = " | ".join(f"{one * 1e3:,.0f}" for one in (alone_s, statistics.median(times_s), max(times_s), goal_s))
+    cells = " | ".join(f"{seconds * 1e3:,.0f}" for seconds in (alone_s, statistics.median(times_s), max(times_s), goal_s))
     verdict = "met" if max(times_s) <= goal_s else "missed"
     return f"| {'a slow link' if is_link else 'a limit of the mount'} | {load} | {cells} | {rate / 2**20:.1f} | {verdict} |"
 

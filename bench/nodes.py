@@ -28,7 +28,7 @@ LEADER = "leader"
 
 
 def make_volume(nodes: ClusterNodes, name: str, store: Path) -> None:
-    """A volume for a load. Raises BenchError."""
+    """Create a volume with a local directory as its store. Raises BenchError."""
     try:
         with closing(nodes.admin()) as client:
             create_volume(client, name, {"store": f"file://{store}"})
@@ -44,7 +44,9 @@ def start_learners(stack: ExitStack, client: AdminClient, plan: local_plan.Local
 
 
 class RaftGroups(NamedTuple):
-    """One node with TLS. `pids`: of its servers, in the order of their groups. `store`: a URL for its volumes."""
+    """One node with TLS and several Raft groups. `pids` lists its servers in group order. `store` is a store URL
+    for volumes.
+    """
 
     supervisor: Supervisor
     pids: list[int]
@@ -62,7 +64,7 @@ class RaftGroups(NamedTuple):
 def raft_groups(
     home: Path, count: int, metrics: Address | None = None, *, options: tuple[str, ...] = ()
 ) -> Iterator[RaftGroups]:
-    """Raises ClientError."""
+    """Run one node with `count` Raft groups. Raises ClientError."""
     plan = local_plan.make_cluster(home, 1, count)
     local_plan.prepare(plan)
     (home / "objects").mkdir()
@@ -76,11 +78,10 @@ def raft_groups(
 
 
 class ClusterNodes:
-    """What `keelfs up --nodes COUNT` runs, on a fresh directory: voters on loopback, mutual TLS everywhere. `learners`
-    join them."""
+    """A new cluster like that of `keelfs up --nodes COUNT`: voters on loopback with mutual TLS, plus optional learners."""
 
     def __init__(self, home: Path, count: int, learners: int = 0, *, options: tuple[str, ...] = ()) -> None:
-        """`options`: of the voters' servers."""
+        """`options` are extra command-line options for the voters' servers."""
         self._options = options
         self.name = f"keelfs{count}"
         self._count = count
@@ -115,7 +116,7 @@ class ClusterNodes:
         return next(node.listen for node in self.plan.nodes if node.name == self._leader())
 
     def addresses(self) -> dict[str, str]:
-        """Where the nodes serve clients, by the roles of `pids`."""
+        """Return each node's client address, keyed by its name, or by LEADER for the leader."""
         leader = self._leader()
         return {LEADER if node.name == leader else node.name: node.listen for node in self.plan.nodes}
 

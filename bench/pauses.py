@@ -40,19 +40,19 @@ _CHANGES_AFTER: Final = 300
 
 
 async def _latencies_s(plan: LocalPlan, servers: str, event: Callable[[], object]) -> list[float]:
-    """Return the time of each change during the event, and of some more after it."""
+    """Return the latency of each change made during `event`, and of _CHANGES_AFTER more."""
     url = VolumeUrl.parse(f"keel://{servers}/{_VOLUME}")
     client = await MetaClient.connect(url, "probe", access=ConnectionSecurity(plan.client_tls.context()))
     latencies_s, changes_left = [], _CHANGES_AFTER
     try:
-        happening = asyncio.create_task(asyncio.to_thread(event))
+        event_task = asyncio.create_task(asyncio.to_thread(event))
         while changes_left:
             began_s = time.monotonic()
             await client.change(load.mkdir(client.root, b"%d" % time.monotonic_ns()))
             latencies_s.append(time.monotonic() - began_s)
-            changes_left -= happening.done()
+            changes_left -= event_task.done()
             await asyncio.sleep(0.01)
-        await happening
+        await event_task
     finally:
         await client.close()
     return latencies_s
@@ -87,7 +87,10 @@ def _faults(home: Path) -> None:
 
 def _mirror(home: Path) -> None:
     with _three_nodes(home) as nodes, ExitStack() as stack:
-        plan, port, data, log = nodes.plan, free_ports(1, 3)[0], f"--data={home}/mirror", home / "mirror.log"
+        plan = nodes.plan
+        port = free_ports(1, 3)[0]
+        data = f"--data={home}/mirror"
+        log = home / "mirror.log"
         listen = f"127.0.0.1:{port}"
         make_node(plan.certs, "mirror", ["127.0.0.1"])
         node = (data, "--name=mirror", f"--listen={listen}", f"--certs={plan.certs}")

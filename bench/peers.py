@@ -1,4 +1,4 @@
-"""What all comparisons on MinIO share: the command line, the other programs, and how a run ends."""
+"""Shared code for the comparisons on MinIO: the command line, helper programs and exit codes."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 def parser_for(name: str, description: str | None, parts: Collection[str] = ()) -> argparse.ArgumentParser:
     """Make the parser of `python -m bench.NAME`. The user may choose among `parts`."""
 
-    def part(given: str) -> str:
-        if given not in parts:
-            raise argparse.ArgumentTypeError(f"no such part: {given}; there are {', '.join(parts)}")
-        return given
+    def part(text: str) -> str:
+        if text not in parts:
+            raise argparse.ArgumentTypeError(f"no such part: {text}; there are {', '.join(parts)}")
+        return text
 
     parser = argparse.ArgumentParser(prog=f"python -m bench.{name}", description=description)
     add = parser.add_argument
@@ -73,11 +73,12 @@ def memory_directory(stack: ExitStack) -> str:
 
 
 def start_minio(stack: ExitStack, program: str, home: Path) -> str:
-    """Start MinIO with its objects in memory, so that it leaves the disk to the others. Returns its address."""
+    """Start MinIO and return its address. Its objects are in memory, so that it does not compete for the disk."""
     objects = memory_directory(stack)
     os.mkdir(f"{objects}/bench")
     os.environ.update(ENVIRONMENT)
-    (port,), log = free_ports(1, 1), home / "minio.log"
+    (port,) = free_ports(1, 1)
+    log = home / "minio.log"
     command = [program, "server", "--quiet", f"--certs-dir={home}/minio", f"--address=127.0.0.1:{port}", objects]
     stack.callback(stop, [spawn(command, log)])
     wait_until(lambda: answers(port), "MinIO did not start", log)
@@ -85,8 +86,8 @@ def start_minio(stack: ExitStack, program: str, home: Path) -> str:
 
 
 def _version(program: str) -> str:
-    found = re.search(r"\d+[.-]\d+([.-]\d+)?", run([program, "--version"]))
-    return found[0] if found else "of an unknown version"
+    match = re.search(r"\d+[.-]\d+([.-]\d+)?", run([program, "--version"]))
+    return match[0] if match else "of an unknown version"
 
 
 def versions(options: argparse.Namespace, juicefs: str, *others: str) -> str:
@@ -101,7 +102,7 @@ def versions(options: argparse.Namespace, juicefs: str, *others: str) -> str:
 
 def exit_code(compare: Callable[[argparse.Namespace], None], options: argparse.Namespace) -> int:
     """Make the home directory and run the comparison. If it fails, print why."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # mounts and namespaces are removed then, too
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up mounts and namespaces on SIGTERM too
     try:
         if os.geteuid():
             raise BenchError("needs root")

@@ -21,7 +21,7 @@ from bench.programs import BenchError, run
 
 _OTHER_CLAIMS: Final = 40
 _TIMEOUT: Final = "--timeout=10m"
-#: Prints small files and bytes read in 8 s each, beside as many busy processes as its argument says.
+#: Prints the files created in 8 s and the bytes read in the next 8 s. Its argument is the number of busy processes to run.
 _RATES: Final = """
 import os, sys, time
 began, tag, files, read = time.monotonic(), os.urandom(3).hex(), 0, 0
@@ -54,7 +54,7 @@ class _Namespace:
         return run(["kubectl", f"--namespace={self.name}", *words])
 
     def create(self, *manifests: dict[str, Any]) -> None:
-        """Create all with one call of kubectl, so that a claim adds no start of that program to a pod's time."""
+        """Create all resources in one kubectl call, so that a claim does not add kubectl's startup to a pod's time."""
         with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
             print(json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests}), file=file, flush=True)
             self.kubectl("create", "--validate=false", f"--filename={file.name}")
@@ -97,10 +97,13 @@ def _namespace(options: argparse.Namespace) -> Iterator[_Namespace]:
 
 
 def _median_start_s(namespace: _Namespace, rounds: int, *, has_claim: bool) -> float:
-    """Start pods at even offsets from the kubelet's period of one second. Otherwise all times would be rounded alike."""
+    """Return the median start time of a pod.
+
+    The starts are spread evenly over the kubelet's one-second period, or all times would have the same rounding error.
+    """
     times_s = []
     for number in range(rounds):
-        time.sleep(5 + number / rounds)  # the last mount pod ends meanwhile
+        time.sleep(5 + number / rounds)  # let the previous mount pod terminate
         times_s.append(namespace.start_s(f"pod-{number}", {}, has_claim=has_claim))
         namespace.kubectl("delete", "pods", "--all")
     return statistics.median(times_s)

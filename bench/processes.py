@@ -1,4 +1,4 @@
-"""What processes use: CPU seconds, memory and written bytes, from /proc."""
+"""Reads the CPU time, memory and written bytes of processes from /proc."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _SETTLE_S_MAX = 10.0
 
 
 def cpu_s(pids: Iterable[int]) -> float:
-    """User and system time of the processes, to the nanosecond, and of their children that ended, in ticks of 10 ms."""
+    """Return the user and system seconds of the processes (1 ns resolution) plus their exited children (10 ms resolution)."""
     total = 0.0
     for pid in pids:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -39,30 +39,30 @@ def await_idle(pids: Collection[int]) -> None:
 
 def threads_cpu_s(pids: Iterable[int]) -> dict[int, float]:
     """The CPU time of each living thread of the processes, by its id."""
-    found = {}
+    times_s = {}
     for thread in (thread for pid in pids for thread in Path(f"/proc/{pid}/task").iterdir()):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-            found[int(thread.name)] = int((thread / "schedstat").read_text().split()[0]) / 1e9
-    return found
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just exited
+            times_s[int(thread.name)] = int((thread / "schedstat").read_text().split()[0]) / 1e9
+    return times_s
 
 
 def children_cpu_s() -> float:
     """The CPU time of this process's children that have ended."""
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def with_descendants(pid: int) -> list[int]:
     """The process, its children, their children and so on."""
     pairs = [tuple(map(int, line.split())) for line in run(["ps", "-e", "-o", "pid=,ppid="]).splitlines()]
-    found = [pid]
-    for known in found:  # grows while it is read
-        found.extend(child for child, parent in pairs if parent == known)
-    return found
+    pids = [pid]
+    for ancestor in pids:  # grows while it is read
+        pids.extend(child for child, parent in pairs if parent == ancestor)
+    return pids
 
 
 def memory_bytes(pid: int) -> tuple[int, int]:
-    """(resident, of it not backed by files): the second is what the process itself needs."""
+    """Return the resident bytes, and the anonymous bytes among them. The latter is what the process really needs."""
     return _field(pid, "status", "VmRSS") * 1024, _field(pid, "status", "RssAnon") * 1024
 
 
@@ -76,14 +76,14 @@ def reset_peak(pid: int) -> None:
 
 
 def written_bytes(pid: int) -> int:
-    """What the process has written to files and sockets, also to those that it has closed."""
+    """Return the bytes that the process has written to files and sockets, including closed ones."""
     return _field(pid, "io", "wchar")
 
 
 def _field(pid: int, file: str, name: str) -> int:
-    """0 if the file has no such line, as for a process that has ended."""
-    found = re.search(rf"^{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)
-    return int(found[1]) if found else 0
+    """Read a number from /proc/PID/`file`. Return 0 if the field is missing, as for a process that has exited."""
+    match = re.search(rf"^{name}:\s*(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)
+    return int(match[1]) if match else 0
 
 
 def busy_s() -> float:

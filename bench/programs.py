@@ -1,4 +1,4 @@
-"""Programs that a benchmark runs: to their end, or until they answer. Their failure is a BenchError with what they said."""
+"""Runs external programs for benchmarks. A failure raises BenchError with the program's output."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ class BenchError(Exception):
 
 
 def run(command: Sequence[str], allowed: int = 0) -> str:
-    """Run a program to its end; its output. Raises BenchError if it fails, unless with the exit code `allowed`."""
+    """Run a program and return its output. Raises BenchError unless its exit code is 0 or `allowed`."""
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        process = subprocess.run(command, capture_output=True, text=True, check=False)
     except FileNotFoundError as error:
         raise BenchError(f"{error.filename} is not installed") from error
-    if done.returncode not in (0, allowed):
-        raise BenchError(f"{' '.join(command[:3])} failed: {(done.stderr or done.stdout).strip()[-_SHOWN_CHARS:]}")
-    return done.stdout
+    if process.returncode not in (0, allowed):
+        raise BenchError(f"{' '.join(command[:3])} failed: {(process.stderr or process.stdout).strip()[-_SHOWN_CHARS:]}")
+    return process.stdout
 
 
 def spawn(command: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
-    """Start a program that stays, with its output in `log`."""
+    """Start a program in the background, with its output appended to `log`."""
     with open(log, "ab") as output:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True)
 
 
 def stop(children: Sequence[subprocess.Popen[bytes]]) -> None:
-    """End them, the last one first."""
+    """Terminate the processes in reverse order, and kill any that do not exit in time."""
     for child in reversed(children):
         child.terminate()
         try:
@@ -46,7 +46,7 @@ def stop(children: Sequence[subprocess.Popen[bytes]]) -> None:
 
 
 def wait_until(condition: Callable[[], bool], failure: str, log: Path) -> None:
-    """Poll until `condition()`; BenchError with the end of the log after a while."""
+    """Poll until `condition()` is true. On timeout, raise BenchError with the end of the log."""
     deadline = time.monotonic() + _START_TIMEOUT_S
     while not condition():
         if time.monotonic() > deadline:
@@ -55,7 +55,7 @@ def wait_until(condition: Callable[[], bool], failure: str, log: Path) -> None:
 
 
 def answers(port: int) -> bool:
-    """Whether somebody listens on this port of this machine."""
+    """Return whether this local port accepts connections."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=0.2):
             return True
@@ -64,7 +64,7 @@ def answers(port: int) -> bool:
 
 
 def interleaved(names: Sequence[str], rounds: int) -> Iterable[tuple[int, str]]:
-    """Each name once a round, in another order each round: what the disk does after one falls on another one next time."""
+    """Yield (round, name) for each name in each round. The order rotates, to spread the effect of leftover disk activity."""
     for number in range(rounds):
         first = number % len(names) if names else 0
         for name in (*names[first:], *names[:first]):

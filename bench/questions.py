@@ -20,7 +20,7 @@ from keelfs.base.background import spawn
 from keelfs.dashboard.logins import sign_login
 from keelfs.dashboard.pages import PAGES
 
-#: The other two need a session's number, and Kubernetes.
+#: The dashboard pages to time. /session would need a session's number, and /kubernetes a Kubernetes cluster.
 PAGE_PATHS: Final = [page.path for page in PAGES if page.path not in ("/session", "/kubernetes")]
 
 
@@ -31,15 +31,17 @@ def _options(plan: LocalPlan) -> list[str]:
 
 def command_s(plan: LocalPlan, *words: str) -> float:
     began_s = time.monotonic()
-    done = subprocess.run([sys.executable, "-m", "keelfs", *words, *_options(plan)], capture_output=True, check=False)
-    if done.returncode:
-        raise BenchError(f"keelfs {words[0]} has failed: {(done.stderr or done.stdout)[-500:]!r}")
+    process = subprocess.run([sys.executable, "-m", "keelfs", *words, *_options(plan)], capture_output=True, check=False)
+    if process.returncode:
+        raise BenchError(f"keelfs {words[0]} has failed: {(process.stderr or process.stdout)[-500:]!r}")
     return time.monotonic() - began_s
 
 
 @contextmanager
 def dashboard(plan: LocalPlan, volume: str) -> Iterator[Callable[[str], float]]:
-    """Yields a function that times a page. It logs in anew, because answers are kept for each login."""
+    """Run a dashboard, and yield a function that times a page. Each call logs in again, because results are cached
+    per login.
+    """
     port = free_ports(1, 1)[0]
     words = ["cluster", "dashboard", plan.authority, "--listen", f"127.0.0.1:{port}", *_options(plan)]
     ages_s = count()
@@ -49,7 +51,8 @@ def dashboard(plan: LocalPlan, volume: str) -> Iterator[Callable[[str], float]]:
             form = urlencode({"token": sign_login(plan.client_tls, time.time() - next(ages_s), actions=False)})
             browser.request("POST", "/login", form, {"Origin": f"http://127.0.0.1:{port}"})
             with browser.getresponse() as reply:
-                cookie, _ = reply.headers.get("Set-Cookie", "").partition(";")[0], reply.read()
+                cookie = reply.headers.get("Set-Cookie", "").partition(";")[0]
+                reply.read()
             began_s = time.monotonic()
             browser.request("GET", f"{path}?volume={volume}", headers={"Cookie": cookie})
             with browser.getresponse() as reply:

@@ -41,7 +41,7 @@ SESSIONS_EACH: Final = 4
 FRAME_LOOKUPS: Final = 250
 _DIRECTORIES: Final = [b"d%02d" % number for number in range(20)]
 _FILES: Final = [b"f%03d" % number for number in range(500)]
-_FRAMES: Final = 16  # different ones for each session
+_FRAMES: Final = 16  # distinct frames that each session cycles through
 _RENEW_S: Final = 1.0
 _LEASE_S: Final = 3.5
 _WARM_S: Final = 1.0
@@ -66,7 +66,10 @@ class Run(NamedTuple):
 
 
 class Session:
-    """Blocks, and has one frame in flight. It renews its lease as a mount does. Raises BenchError, also if that lapses."""
+    """A blocking session with one frame in flight, which renews its lease like a mount.
+
+    Methods raise BenchError if a request fails or the lease expires.
+    """
 
     def __init__(self, plan: LocalPlan, node: LocalNode, subdir: bytes) -> None:
         address = parse_address(node.listen)
@@ -80,7 +83,7 @@ class Session:
             pass
         self.root = frames[0].attached.root
         self.answered = 0
-        self._asked_s, self._is_renewing = time.monotonic() - _RENEW_S, False
+        self._renewal_sent_s, self._is_renewing = time.monotonic() - _RENEW_S, False
 
     def close(self) -> None:
         with self._socket:
@@ -89,17 +92,19 @@ class Session:
                 pass
 
     def ask(self, frame: bytes, requests: int) -> list[pb.Response]:
-        if not self._is_renewing and time.monotonic() >= self._asked_s + _RENEW_S:
-            frame, self._asked_s, self._is_renewing = _RENEW + frame, time.monotonic(), True
+        if not self._is_renewing and time.monotonic() >= self._renewal_sent_s + _RENEW_S:
+            frame = _RENEW + frame
+            self._renewal_sent_s = time.monotonic()
+            self._is_renewing = True
         self._socket.sendall(frame)
         answers: list[pb.Response] = []
         while len(answers) < requests:
-            for one in self._receive():
-                if self._is_renewing and time.monotonic() > self._asked_s + _LEASE_S - _RENEW_S:
+            for reply in self._receive():
+                if self._is_renewing and time.monotonic() > self._renewal_sent_s + _LEASE_S - _RENEW_S:
                     raise BenchError("a lease has lapsed; raise --quota, or use an idle machine")
-                self._is_renewing &= not one.renewed
-                self.answered += len(one.responses)
-                answers += one.responses
+                self._is_renewing &= not reply.renewed
+                self.answered += len(reply.responses)
+                answers += reply.responses
         if failed := next((answer for answer in answers if answer.errno), None):
             raise BenchError(f"a request has failed: {failed}")
         return answers
@@ -110,7 +115,7 @@ class Session:
     def _receive(self) -> list[pb.ServerFrame]:
         if not (data := self._socket.recv(1 << 16)):
             raise BenchError("a server has closed the connection")
-        frames = [pb.ServerFrame.FromString(one) for one in self._deframer.feed(data)]
+        frames = [pb.ServerFrame.FromString(raw) for raw in self._deframer.feed(data)]
         if frames and frames[-1].HasField("end"):
             raise BenchError(f"a server has ended the stream: {frames[-1].end}")
         return frames
@@ -128,8 +133,8 @@ def _lookup(parent: int, name: bytes) -> pb.Request:
 
 def _fill(session: Session) -> None:
     seqs, root = count(1), session.root
-    made = [pb.Request(seq=next(seqs), mkdir=pb.MkDir(parent=root, name=name, mode=0o755)) for name in _DIRECTORIES]
-    for ino in session.inodes(made):
+    mkdirs = [pb.Request(seq=next(seqs), mkdir=pb.MkDir(parent=root, name=name, mode=0o755)) for name in _DIRECTORIES]
+    for ino in session.inodes(mkdirs):
         files = [pb.MkNod(parent=ino, name=name, mode=stat.S_IFREG | 0o644) for name in _FILES]
         session.inodes([pb.Request(seq=next(seqs), mknod=file) for file in files])
     session.inodes([pb.Request(seq=next(seqs), create_snapshot=pb.CreateSnapshot(ino=root, name=b"s", path=b"/"))])
@@ -137,7 +142,10 @@ def _fill(session: Session) -> None:
 
 @contextmanager
 def cluster(home: Path, size: int, quota: float) -> Iterator[LocalPlan]:
-    """Up to three voters, and learners beyond that, with the files and their snapshot. `quota`: of a core, for each node."""
+    """Run a cluster with the test files and their snapshot. Nodes beyond the third are learners.
+
+    Each node is limited to the fraction `quota` of a core.
+    """
     plan = local_plan.make_cluster(home, size)
     local_plan.prepare(plan)
     (home / "objects").mkdir()
@@ -172,17 +180,18 @@ def run(plan: LocalPlan, tree: Tree, seconds: float) -> Run:
             _frame([_lookup(random.choice(parents), random.choice(_FILES)) for _ in range(FRAME_LOOKUPS)])
             for _ in range(_FRAMES)
         ]
-        pool, until_s = stack.enter_context(ThreadPoolExecutor(len(sessions))), time.monotonic() + _WARM_S + seconds
+        pool = stack.enter_context(ThreadPoolExecutor(len(sessions)))
+        until_s = time.monotonic() + _WARM_S + seconds
         loads = [pool.submit(_look_up, session, frames, until_s) for session in sessions]
 
         def totals_after(wait_s: float) -> tuple[float, ...]:
             time.sleep(wait_s)
             return time.monotonic(), sum(session.answered for session in sessions), cpu_s(pids), time.process_time()
 
-        took_s, *used = [after - before for before, after in zip(totals_after(_WARM_S), totals_after(seconds), strict=True)]
+        took_s, *deltas = [after - before for before, after in zip(totals_after(_WARM_S), totals_after(seconds), strict=True)]
         for load in loads:
             load.result()
-    return Run(*[one / took_s for one in used])
+    return Run(*[delta / took_s for delta in deltas])
 
 
 def measure(home: Path, sizes: Sequence[int], quota: float, seconds: float, rounds: int) -> dict[tuple[Tree, int], list[Run]]:
@@ -196,19 +205,19 @@ def measure(home: Path, sizes: Sequence[int], quota: float, seconds: float, roun
 
 
 def gains(runs: Mapping[tuple[Tree, int], Sequence[Run]], tree: Tree, size: int) -> list[float]:
-    """For each round: how many times as fast as one node."""
-    return [many.lookups / one.lookups for many, one in zip(runs[tree, size], runs[tree, 1], strict=True)]
+    """Return each round's speedup over a single node."""
+    return [scaled.lookups / baseline.lookups for scaled, baseline in zip(runs[tree, size], runs[tree, 1], strict=True)]
 
 
 def table(runs: Mapping[tuple[Tree, int], Sequence[Run]]) -> str:
     head = "| lookups in | nodes | a second | times one node | range | goal | CPU of a node | for a lookup | CPU of the load |"
     lines = [head, "|---" * 9 + "|"]
-    for (tree, size), some in runs.items():
-        mid, gain = Run(*map(statistics.median, zip(*some, strict=True))), gains(runs, tree, size)
+    for (tree, size), case_runs in runs.items():
+        median, gain = Run(*map(statistics.median, zip(*case_runs, strict=True))), gains(runs, tree, size)
         times = f"{statistics.median(gain):.1f} | {min(gain):.1f} to {max(gain):.1f}" if size > 1 else " | "
-        cpu = f"{mid.servers_cpu / size:.1%} | {mid.servers_cpu / mid.lookups * 1e6:.1f} µs | {mid.load_cpu:.1%}"
+        cpu = f"{median.servers_cpu / size:.1%} | {median.servers_cpu / median.lookups * 1e6:.1f} µs | {median.load_cpu:.1%}"
         lines.append(
-            f"| {tree.name} | {size} | {mid.lookups:,.0f} | {times} | {tree.goal if size == SIZES[-1] else ''} | {cpu} |"
+            f"| {tree.name} | {size} | {median.lookups:,.0f} | {times} | {tree.goal if size == SIZES[-1] else ''} | {cpu} |"
         )
     return "\n".join(lines)
 

@@ -14,7 +14,7 @@ _COMMITS: Final = "commits"
 
 def page_of(name: str) -> Path:
     """Find the page that has a table's markers."""
-    (page,) = (one for one in PAGES if _markers(name)[0] in one.read_text())
+    (page,) = (candidate for candidate in PAGES if _markers(name)[0] in candidate.read_text())
     return page
 
 
@@ -28,9 +28,12 @@ def record(name: str, text: str, document: Path | None = None) -> None:
     """Replace the text between these markers. If the document lists the commits of its tables, update that list."""
     document = document or page_of(name)
     _replace(name, text, document)
-    if known := commits(document):
-        known[name] = _checked_out(document.parent)
-        tables = {commit: [f"`{one}`" for one in known if known[one] == commit] for commit in known.values()}
+    if table_commits := commits(document):
+        table_commits[name] = _checked_out(document.parent)
+        tables = {
+            commit: [f"`{table}`" for table in table_commits if table_commits[table] == commit]
+            for commit in table_commits.values()
+        }
         rows = [f"| {commit} | {', '.join(names)} |" for commit, names in tables.items()]
         _replace(_COMMITS, "\n".join(["| commit | tables |", "|---|---|", *rows]), document)
 
@@ -42,7 +45,7 @@ def commits(document: Path) -> dict[str, str]:
 
 
 def _checked_out(directory: Path) -> str:
-    """Changes in `docs` do not count, because the benchmarks write there."""
+    """Return the current commit, marked if there are local changes. `docs` is ignored, because benchmarks write there."""
 
     def git(*words: str) -> str:
         return subprocess.run(["git", *words], cwd=directory, capture_output=True, text=True, check=False).stdout.strip()

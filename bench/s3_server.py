@@ -1,4 +1,4 @@
-"""A distant S3 server for benchmarks: one bucket in memory, and a fixed delay before each answer.
+"""Simulates a remote S3 server for benchmarks: one bucket in memory, and a fixed delay before each response.
 
     python -m bench.s3_server PORT
 
@@ -52,13 +52,13 @@ class Bucket:
         if url.path == "/puts":
             return Answer(body=b"%d" % self._puts)
         if not key:
-            return self._whole(method, dict(parse_qsl(url.query)).get("prefix", ""), body)
+            return self._answer_for_bucket(method, dict(parse_qsl(url.query)).get("prefix", ""), body)
         if method == "PUT":
             if "if-none-match" in headers and key in self._objects:
                 return Answer(HTTPStatus.PRECONDITION_FAILED, b"<Error><Code>PreconditionFailed</Code></Error>")
             self._objects[key] = body
             self._puts += 1
-            # As S3, but without the CPU time of an MD5 that no client compares.
+            # The ETag is an MD5 as in S3, except for large objects, where no client compares it and it would waste CPU time.
             etag = hashlib.md5(body, usedforsecurity=False).hexdigest() if len(body) <= HASHED_BYTES_MAX else self._puts
             return Answer(HTTPStatus.OK, b"", f'ETag: "{etag}"\r\n')
         if method == "DELETE":
@@ -72,16 +72,16 @@ class Bucket:
             return Answer(HTTPStatus.NOT_FOUND, b"<Error><Code>NoSuchKey</Code></Error>")
         if last := re.fullmatch(r"bytes=-(\d+)", byte_range):
             byte_range = f"bytes={max(len(data) - int(last[1]), 0)}-"
-        asked = re.fullmatch(r"bytes=(\d+)-(\d*)", byte_range)
-        if asked is None:
+        match = re.fullmatch(r"bytes=(\d+)-(\d*)", byte_range)
+        if match is None:
             return Answer(body=data)
-        start, end = int(asked[1]), min(int(asked[2] or len(data)) + 1, len(data))
+        start, end = int(match[1]), min(int(match[2] or len(data)) + 1, len(data))
         if start >= end:
             return Answer(HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE, b"<Error><Code>InvalidRange</Code></Error>")
         return Answer(HTTPStatus.PARTIAL_CONTENT, data[start:end], f"Content-Range: bytes {start}-{end - 1}/{len(data)}\r\n")
 
-    def _whole(self, method: str, prefix: str, body: bytes) -> Answer:
-        """Requests to the bucket: delete several objects, list in one page, or create it."""
+    def _answer_for_bucket(self, method: str, prefix: str, body: bytes) -> Answer:
+        """Answer a request for the bucket itself: a bulk delete, a listing (always one page), or its creation."""
         if method == "POST":
             keys = re.findall(r"<Key>(.*?)</Key>", body.decode())
             for key in keys:
@@ -98,7 +98,7 @@ class Bucket:
         return Answer(body=f"<ListBucketResult><IsTruncated>false</IsTruncated>{items}</ListBucketResult>".encode())
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One HTTP/1.1 connection. A chunked or oversized request ends it."""
+        """Serve one HTTP/1.1 connection. A chunked or oversized request closes it."""
         with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
                 first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")

@@ -1,7 +1,7 @@
 """A source tree for `tar x`.
 
-The tree is made once, the same in every run: 2,000 files in 120 directories, sizes like those of sources (median about 5 KiB,
-some of hundreds of KiB), a packed git repository of one commit.
+The tree is deterministic, and is built only once. It has 2,000 files in 120 directories, sized like source files (a median of
+about 5 KiB, some with hundreds of KiB), and a packed git repository with one commit.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ FILES, FOLDERS, SEED = 2000, 120, 20260101
 
 
 def make_archive(home: Path, scale: float) -> Path:
-    """The archive, with the tree beside it; built when it is not there."""
+    """Return the path of the tar archive, building it if necessary. The unpacked tree is next to it."""
     files = max(int(FILES * scale), 2)
     home = home / f"source-{files}"
     archive = home / "tree.tar"

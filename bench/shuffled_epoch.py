@@ -1,4 +1,4 @@
-"""What a file costs in a shuffled epoch over a data set of ImageNet's shape: `python -m bench.shuffled_epoch`. It needs root.
+"""Measures the cost per file of a shuffled epoch over an ImageNet-like data set: `python -m bench.shuffled_epoch`. Needs root.
 
 Eight processes read every file once, through a new mount of a single server. The goals: a file costs the mount and the server
 at most twice the CPU time that it does among 10,000 files, and the mount stays within its documented memory.

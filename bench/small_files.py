@@ -59,7 +59,7 @@ class Cost(NamedTuple):
 
 
 class Bench:
-    """Starts each system at its first use, and keeps it until `stack` ends. Methods raise BenchError, ClientError."""
+    """Starts each system on first use, and runs it until `stack` is closed. Methods raise BenchError, ClientError."""
 
     def __init__(self, stack: ExitStack, options: argparse.Namespace) -> None:
         self.home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-bench-", dir="/var/tmp")))
@@ -90,11 +90,12 @@ class Bench:
 
     def fresh(self, mount: Path) -> Path:
         """A new directory."""
-        (made := mount / f"work-{next(self._numbers)}").mkdir()
-        return made
+        directory = mount / f"work-{next(self._numbers)}"
+        directory.mkdir()
+        return directory
 
     def load(self, mount: Path, threads: int, count: int, phases: Sequence[str], pids: Sequence[int] = ()) -> list[Cost]:
-        """What an operation of each phase costs. The CPU time is that of `pids`."""
+        """Run phases of mdload, and return each phase's cost per operation. CPU time is measured for `pids`."""
         command = [str(metadata.build(self.home)), str(self.fresh(mount)), str(threads), str(self.scaled(count // threads))]
         costs = []
         for phase in phases:
@@ -107,9 +108,9 @@ class Bench:
 
 
 def _epoch_s(root: Path, count: int, timed: int) -> float:
-    """Read `timed` of the `count` samples."""
+    """Read `timed` random samples out of `count`, and return the seconds per sample."""
     numbers = random.sample(range(count), timed)
-    spans = jobs.together([partial(samples.read, root, numbers[at::_READERS]) for at in range(_READERS)])
+    spans = jobs.together([partial(samples.read, root, numbers[rank::_READERS]) for rank in range(_READERS)])
     return (max(end for _, end in spans) - min(began for began, _ in spans)) / timed
 
 
@@ -117,7 +118,7 @@ def epochs(bench: Bench) -> Iterator[Row]:
     keelfs, count, local = bench.keelfs, bench.scaled(8000), bench.fresh(bench.home)
 
     def fill(root: Path, writers: int) -> None:
-        jobs.together([partial(samples.write, root, range(at, samples.FOLDERS, writers), count) for at in range(writers)])
+        jobs.together([partial(samples.write, root, range(rank, samples.FOLDERS, writers), count) for rank in range(writers)])
 
     def first_s(system: KeelFS3 | JuiceFS, timed: int) -> float:
         with system.scope():
@@ -128,7 +129,7 @@ def epochs(bench: Bench) -> Iterator[Row]:
         with system.scope():
             (root := system.add_mount("writer") / "samples").mkdir()
             fill(root, writers)
-    # JuiceFS fetches each file by itself, so its rate is steady.
+    # JuiceFS fetches each file separately, so its rate is steady and a partial epoch is enough.
     own, peer = in_turns(bench.rounds, partial(first_s, keelfs, count), partial(first_s, bench.juicefs, bench.scaled(1000)))
     yield faster(f"first epoch of {count:,} samples, against JuiceFS", own, peer, 6)
     run([*_KEELFS, "snapshot", "create", keelfs.url("bench/samples"), "v1"])
@@ -139,7 +140,8 @@ def epochs(bench: Bench) -> Iterator[Row]:
 
 
 def imports(bench: Bench) -> Iterator[Row]:
-    keelfs, local, installed = bench.keelfs, bench.fresh(bench.home), Path(str(distribution("numpy").locate_file("")))
+    keelfs, local = bench.keelfs, bench.fresh(bench.home)
+    installed = Path(str(distribution("numpy").locate_file("")))
 
     def import_s(packages: Path) -> float:
         return float(run(["env", "-i", f"PYTHONPATH={packages}", sys.executable, "-S", "-c", _IMPORT]))
@@ -164,12 +166,12 @@ def changes(bench: Bench) -> Iterator[Row]:
     durable = bench.keelfs.add_mount("dirsync", "-o", "dirsync")
     for threads, phases, many, few, goal in _CHANGES:
         forms = ((bench.keelfs.mount, many), (durable, few), (bench.juicefs.mount, few))
-        found = in_turns(bench.rounds, *[partial(bench.load, mount, threads, count, phases) for mount, count in forms])
-        for at, phase in enumerate(phases):
-            own, synced, peer = ([costs[at].clock_s for costs in rounds] for rounds in found)
-            what = f"{phase.replace('write4k', 'write 4 KiB')}, {threads} thread{'s' * (threads > 1)}"
-            yield faster(f"{what}: {_DEFAULT}, against JuiceFS", own, peer, goal)
-            yield faster(f"{what}: {_DURABLE}, against JuiceFS", synced, peer, 0)
+        results = in_turns(bench.rounds, *[partial(bench.load, mount, threads, count, phases) for mount, count in forms])
+        for index, phase in enumerate(phases):
+            own, synced, peer = ([costs[index].clock_s for costs in rounds] for rounds in results)
+            title = f"{phase.replace('write4k', 'write 4 KiB')}, {threads} thread{'s' * (threads > 1)}"
+            yield faster(f"{title}: {_DEFAULT}, against JuiceFS", own, peer, goal)
+            yield faster(f"{title}: {_DURABLE}, against JuiceFS", synced, peer, 0)
 
 
 def writes(bench: Bench) -> Iterator[Row]:
@@ -177,22 +179,22 @@ def writes(bench: Bench) -> Iterator[Row]:
     files = sum(path.is_file() for path in archive.with_name("tree").rglob("*"))
 
     def once(mount: Path) -> tuple[float, float, float]:
-        (written,) = bench.load(mount, 1, 2000, ["write4k"], [keelfs.leader_pid])
+        (write_cost,) = bench.load(mount, 1, 2000, ["write4k"], [keelfs.leader_pid])
         work, began_s = bench.fresh(mount), time.perf_counter()
         run(["tar", "-xf", str(archive), "-C", str(work)])
         run(["sync", str(work)])
-        return written.clock_s, (time.perf_counter() - began_s) / files, written.cpu_s
+        return write_cost.clock_s, (time.perf_counter() - began_s) / files, write_cost.cpu_s
 
     keelfs.add_volume("limited")
     run([*_KEELFS, "quota", "set", keelfs.url("limited"), "--user=0", "--bytes=1TiB", "--inodes=100M"])
     takeover = keelfs.add_mount("takeover", f"--state-dir={bench.fresh(bench.home)}")
     mounts = (keelfs.mount, bench.before.mount, takeover, keelfs.add_mount("limited", where="limited"))
-    found = in_turns(bench.rounds, *[partial(once, mount) for mount in mounts])
-    own, old, resumable, limited = ([*zip(*rounds, strict=True)] for rounds in found)
-    for at, (what, goal) in enumerate((("create, write 4 KiB and close", 3), ("`tar x`", 2))):
-        yield faster(f"{what}, against the commit before", own[at], old[at], goal)
-        yield faster(f"{what} with takeover, against without", resumable[at], own[at], 0.8)
-        yield faster(f"{what} under a user's quota, against without", limited[at], own[at], 0.9)
+    results = in_turns(bench.rounds, *[partial(once, mount) for mount in mounts])
+    own, old, resumable, limited = ([*zip(*rounds, strict=True)] for rounds in results)
+    for index, (title, goal) in enumerate((("create, write 4 KiB and close", 3), ("`tar x`", 2))):
+        yield faster(f"{title}, against the commit before", own[index], old[index], goal)
+        yield faster(f"{title} with takeover, against without", resumable[index], own[index], 0.8)
+        yield faster(f"{title} under a user's quota, against without", limited[index], own[index], 0.9)
     yield compared("the leader's CPU time for a file of 4 KiB, against 40 µs", own[2], [40e-6] * bench.rounds, 1)
 
 
@@ -201,7 +203,9 @@ def durable(bench: Bench) -> Iterator[Row]:
         return bench.load(mount, 1, 300, ["create"], system.pids())[0].cpu_s
 
     with bench.before.scope():
-        forms = [partial(create_s, one.add_mount("lone", "-o", "dirsync"), one) for one in (bench.keelfs, bench.before)]
+        forms = [
+            partial(create_s, system.add_mount("lone", "-o", "dirsync"), system) for system in (bench.keelfs, bench.before)
+        ]
         own, old = in_turns(2 * bench.rounds, *forms)
     yield compared(f"CPU time of a create under `{_DURABLE}`, against the commit before", own, old, 0.6)
 
@@ -215,8 +219,8 @@ def draw(table: str, file: Path) -> None:
     """Draw the README's chart from the recorded table. Raises BenchError if that lacks the rows."""
     series = {
         mode: {
-            what: float(ratio)
-            for what, ratio in re.findall(rf"^\| (.*): {mode}, against JuiceFS \|.*?\|.*?\| \**([\d.]+)", table, re.MULTILINE)
+            title: float(ratio)
+            for title, ratio in re.findall(rf"^\| (.*): {mode}, against JuiceFS \|.*?\|.*?\| \**([\d.]+)", table, re.MULTILINE)
         }
         for mode in (_DEFAULT, _DURABLE)
     }

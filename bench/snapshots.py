@@ -55,8 +55,11 @@ T = TypeVar("T")
 
 
 class Row(NamedTuple):
-    """`margin`: of the ratio, with about 95% confidence. `goal`: the highest ratio of times that meets it, or the lowest
-    `of_speeds`; 0 = none."""
+    """One comparison of two times.
+
+    `margin` is the ratio's uncertainty at about 95% confidence. `goal` is the highest acceptable ratio of times or, with
+    `of_speeds`, the lowest acceptable ratio of speeds. 0 means no goal.
+    """
 
     what: str
     own_s: float
@@ -77,24 +80,27 @@ class Row(NamedTuple):
         return f"| {self.what} | {times} | {mark}{self.ratio:.2f}{mark}{margin} | {goal} |"
 
 
-def compared(what: str, own_s: Sequence[float], base_s: Sequence[float], goal: float, *, of_speeds: bool = False) -> Row:
+def compared(title: str, own_s: Sequence[float], base_s: Sequence[float], goal: float, *, of_speeds: bool = False) -> Row:
     ratios = [base / own if of_speeds else own / base for own, base in zip(own_s, base_s, strict=True)]
     low, median, high = statistics.quantiles(ratios)
     margin = 1.57 * (high - low) / math.sqrt(len(ratios))  # the notch of a box plot
-    return Row(what, statistics.median(own_s), statistics.median(base_s), median, margin, goal, of_speeds)
+    return Row(title, statistics.median(own_s), statistics.median(base_s), median, margin, goal, of_speeds)
 
 
 def in_turns(rounds: int, *measures: Callable[[], T]) -> list[list[T]]:
-    """The results of each measure. Each round has another order, and one more round warms up."""
-    found: list[list[T]] = [[] for _ in measures]
+    """Run each measure once per round, and return a list of results for each.
+
+    The order changes between rounds. An extra warm-up round runs first, and its results are discarded.
+    """
+    all_results: list[list[T]] = [[] for _ in measures]
     for order in itertools.islice(itertools.cycle(itertools.permutations(range(len(measures)))), rounds + 1):
-        for at in order:
-            found[at].append(measures[at]())
-    return [results[1:] for results in found]
+        for index in order:
+            all_results[index].append(measures[index]())
+    return [results[1:] for results in all_results]
 
 
 def checked_out(stack: ExitStack, commit: str) -> Path:
-    """The files of a commit, until `stack` ends. Raises BenchError."""
+    """Extract a commit into a temporary directory, which exists until `stack` is closed. Raises BenchError."""
     checkout = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
     run(["git", "-C", str(HERE), "archive", f"--output={checkout}/old.tar", commit])
     run(["tar", "-C", str(checkout), "-xf", f"{checkout}/old.tar"])
@@ -106,7 +112,8 @@ class Node:
     Methods raise BenchError, ClientError."""
 
     def __init__(self, stack: ExitStack, files: int = _FEW_FILES, checkout: Path = HERE) -> None:
-        home, node = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp"))), join.new_node("n1")
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
+        node = join.new_node("n1")
         self.log, self.address, data = home / "log", node.listen, home / node.name
         data.mkdir()
         uvloop.run(join.write_state(data, files, f"file://{home}/objects"))
@@ -132,30 +139,36 @@ class Node:
         return list(itertools.islice(self._names, count))
 
     def cpu_s(self) -> float:
-        """After a checkpoint, so that writing to the disk is paid by whoever has caused it."""
+        """Force a checkpoint and return the server's CPU seconds, so that disk writes count toward the work that
+        caused them.
+        """
         self._admin.checkpoint()
         return cpu_s([self.pid])
 
     def send(self, asks: Iterable[Ask], width: int = WIDTHS[-1]) -> list[pb.Response]:
-        listed = list(asks)
-        return [one for at in range(0, len(listed), width) for one in self.session.all(listed[at : at + width])]
+        requests = list(asks)
+        return [
+            response
+            for start in range(0, len(requests), width)
+            for response in self.session.all(requests[start : start + width])
+        ]
 
     def snapshot(self, directory: int) -> int:
-        """Its number."""
+        """Create a snapshot of a directory, and return its number."""
         return self.session.do("create_snapshot", ino=directory, name=next(self._names)).snapshot
 
     def create(self, names: Sequence[bytes], width: int = WIDTHS[-1]) -> list[int]:
         """Create and write files."""
         asks = [("create", {"parent": self.chain[-1], "name": name, "mode": 0o644, "exclusive": True}) for name in names]
-        inos = [ino_of(one) for one in self.send(asks, width)]
+        inos = [ino_of(response) for response in self.send(asks, width)]
         self.write(inos, width)
         self.session.send(released=inos)
         return inos
 
     def write(self, inos: Sequence[int], width: int = WIDTHS[-1]) -> None:
-        """The slices have no objects, and nobody reads them."""
-        whole = {"size": _SLICE_BYTES, "len": _SLICE_BYTES}
-        self.send([("commit_slices", {"ino": ino, "slices": [whole | {"slice": self._slice()}]}) for ino in inos], width)
+        """Commit one slice to each file. No objects are uploaded, because the data is never read."""
+        sizes = {"size": _SLICE_BYTES, "len": _SLICE_BYTES}
+        self.send([("commit_slices", {"ino": ino, "slices": [sizes | {"slice": self._slice()}]}) for ino in inos], width)
 
     def unlink(self, names: Sequence[bytes], width: int = WIDTHS[-1]) -> None:
         self.send([("unlink", {"parent": self.chain[-1], "name": name}) for name in names], width)
@@ -167,16 +180,18 @@ class Node:
         return number
 
     def age(self, snapshots: int, files: int) -> list[bytes]:
-        """Create files, and then snapshots of the top directory. A file and the directory change after each one. Returns the
-        names from `.snapshots` to the files in the oldest snapshot."""
+        """Create files, and then snapshots of the top directory, changing a file and the directory after each snapshot.
+
+        Return the path components from `.snapshots` to the files' directory in the oldest snapshot.
+        """
         inos, oldest = self.create(self.names(files)), b"oldest"
         self.session.do("create_snapshot", ino=self.chain[1], name=oldest)
         self.write(inos)
         for ino in itertools.islice(itertools.cycle(inos), snapshots - 1):
             self.snapshot(self.chain[1])
             self.write([ino])
-            self.create(passing := self.names(1))
-            self.unlink(passing)
+            self.create(temporary := self.names(1))
+            self.unlink(temporary)
         return [namespace.NAME, oldest, *(b"%08d" % level for level in range(1, DEPTH))]
 
 
@@ -194,7 +209,10 @@ def creating(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
 
 
 def _mix_s(node: Node, files: int, width: int, directory: int) -> float:
-    """CPU seconds for each operation. `directory`, unless 0, gets a snapshot before the files are overwritten."""
+    """Run a mix of operations, and return the CPU seconds per operation.
+
+    Unless `directory` is 0, a snapshot of it is taken before the files are overwritten.
+    """
     names, parent, began_s = node.names(files), node.chain[-1], node.cpu_s()
     inos = node.create(names, width)
     spent_s = node.cpu_s() - began_s
@@ -212,10 +230,12 @@ def changing(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
     aged.age(options.snapshots, options.batch)
     # If the volume's newest snapshot is of another directory, the server must search the directories above each change.
     elsewhere = ino_of(aged.session.do("mkdir", parent=aged.root, name=b"elsewhere", mode=0o755))
-    forms = ((before, 0), (without, 0), (aged, elsewhere), (aged, aged.chain[2]))
+    variants = ((before, 0), (without, 0), (aged, elsewhere), (aged, aged.chain[2]))
     for width in WIDTHS:
         files = options.batch if width > 1 else math.ceil(options.batch / 4)
-        old, none, young, saved = in_turns(options.rounds, *[partial(_mix_s, node, files, width, one) for node, one in forms])
+        old, none, young, saved = in_turns(
+            options.rounds, *[partial(_mix_s, node, files, width, directory) for node, directory in variants]
+        )
         mix, count = f"the mix, {width} in an entry", f"{options.snapshots:,} snapshots against none"
         yield compared(f"{mix}: no snapshots, against the code before them", none, old, 1.02)
         yield compared(f"{mix}: {count}", young, none, 1.25)
@@ -237,20 +257,20 @@ def reading(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
             if not (page := node.send(pages[-1:])[0].entries):
                 raise BenchError(f"the listing has {len(entries)} of {options.batch} files")
             entries += page
-        lookups: list[Ask] = [("lookup", {"parent": directory, "name": one.name}) for one in entries]
-        opens: list[Ask] = [("open", {"ino": ino_of(one), "want_slices": True}) for one in node.send(lookups)]
+        lookups: list[Ask] = [("lookup", {"parent": directory, "name": entry.name}) for entry in entries]
+        opens: list[Ask] = [("open", {"ino": ino_of(response), "want_slices": True}) for response in node.send(lookups)]
         return {"lookup": lookups, f"readdir of {_PAGE} with attributes": pages, "open with slices": opens}
 
-    def once(its: list[Ask]) -> float:
-        node.create(passing := node.names(1))  # the server drops its recent reads at a checkpoint
-        node.unlink(passing)
+    def once(requests: list[Ask]) -> float:
+        node.create(temporary := node.names(1))  # the server drops its recent reads at a checkpoint
+        node.unlink(temporary)
         began_s = node.cpu_s()
-        node.send(its)
-        return (cpu_s([node.pid]) - began_s) / len(its)
+        node.send(requests)
+        return (cpu_s([node.pid]) - began_s) / len(requests)
 
-    for (what, old), live in zip(asks(oldest).items(), asks(node.chain[-1]).values(), strict=True):
+    for (title, old), live in zip(asks(oldest).items(), asks(node.chain[-1]).values(), strict=True):
         old_s, live_s = in_turns(options.rounds, partial(once, old), partial(once, live))
-        yield compared(f"{what}: the oldest of {options.snapshots:,} snapshots, against the live tree", old_s, live_s, 2)
+        yield compared(f"{title}: the oldest of {options.snapshots:,} snapshots, against the live tree", old_s, live_s, 2)
 
 
 def deleting(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
@@ -273,8 +293,8 @@ def deleting(stack: ExitStack, options: argparse.Namespace) -> Iterator[Row]:
         if time.monotonic() > until_s:
             raise BenchError(f"the snapshot was not removed within {_SWEEP_MAX_S:.0f} s")
         longest_s = max(longest_s, change_s())
-    what = f"another client's longest change while a snapshot of {options.changes:,} removed files is deleted, against 50 ms"
-    yield Row(what, longest_s, DELAY_MAX_S, longest_s / DELAY_MAX_S, 0, 1)
+    title = f"another client's longest change while a snapshot of {options.changes:,} removed files is deleted, against 50 ms"
+    yield Row(title, longest_s, DELAY_MAX_S, longest_s / DELAY_MAX_S, 0, 1)
 
 
 PARTS: Final = {part.__name__: part for part in (creating, changing, reading, deleting)}

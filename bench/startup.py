@@ -59,12 +59,12 @@ def typed(line: str) -> tuple[list[str], dict[str, str]]:
     return [], {"_KEELFS_COMPLETE": "complete_bash", "COMP_WORDS": words, "COMP_CWORD": str(len(line.split()))}
 
 
-def _cpu_s(command: Sequence[str], at: Path, user: int, **variables: str) -> float:
+def _cpu_s(command: Sequence[str], directory: Path, user: int, **variables: str) -> float:
     """Run a program in a directory, which is also its home. Returns its CPU time. Raises BenchError."""
-    env = {"PATH": os.environ["PATH"], "HOME": str(at), **variables}
+    env = {"PATH": os.environ["PATH"], "HOME": str(directory), **variables}
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     try:
-        subprocess.run(command, cwd=at, env=env, user=user, group=user, extra_groups=[], capture_output=True, check=True)
+        subprocess.run(command, cwd=directory, env=env, user=user, group=user, extra_groups=[], capture_output=True, check=True)
     except PermissionError as error:
         raise BenchError(f"cannot run {command[0]} as user {user}; use root, and a clone that all users can read") from error
     except subprocess.CalledProcessError as error:
@@ -73,16 +73,19 @@ def _cpu_s(command: Sequence[str], at: Path, user: int, **variables: str) -> flo
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def _round(at: Path, user: int) -> dict[str, tuple[float, float]]:
-    """Run each command in a new directory. Returns its CPU time, and Python's right after it: a machine's speed drifts."""
-    at.mkdir()
-    os.chown(at, user, user)
-    _cpu_s(["sh", "-c", FILL], at, user)
-    found = {}
+def _round(directory: Path, user: int) -> dict[str, tuple[float, float]]:
+    """Run the commands in a new directory. Return the CPU seconds of each, paired with those of a bare Python start.
+
+    Python is timed right after each command, because a machine's speed drifts.
+    """
+    directory.mkdir()
+    os.chown(directory, user, user)
+    _cpu_s(["sh", "-c", FILL], directory, user)
+    times_s = {}
     for line in (*LISTS, *COMMANDS):
         words, variables = typed(line)
-        found[line] = _cpu_s([_KEELFS, *words], at, user, **variables), _cpu_s(_PYTHON, at, user)
-    return found
+        times_s[line] = _cpu_s([_KEELFS, *words], directory, user, **variables), _cpu_s(_PYTHON, directory, user)
+    return times_s
 
 
 def measure(rounds: int) -> list[dict[str, tuple[float, float]]]:
@@ -108,7 +111,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 1
     rows, ratios = [], []
     for line in rounds[0]:
-        pairs = [one[line] for one in rounds]
+        pairs = [times_s[line] for times_s in rounds]
         command_s, python_s = map(median, zip(*pairs, strict=True))
         ratios.append(median(command / python for command, python in pairs))
         rows.append(f"| `keelfs {line}` | {command_s * 1e3:.0f} | {python_s * 1e3:.0f} | {ratios[-1]:.1f} |")

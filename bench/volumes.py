@@ -55,7 +55,7 @@ def _scrape_s(metrics: Address) -> float:
 
 
 def measure(home: Path, groups: int, volumes: int, rounds: int, idle_s: float) -> dict[str, float]:
-    """Seconds, by the name of the row. Raises BenchError and ClientError."""
+    """Return the measured seconds by row name. Raises BenchError and ClientError."""
 
     def median(timed: Callable[[], float]) -> float:
         return statistics.median(timed() for _ in range(rounds))
@@ -64,7 +64,7 @@ def measure(home: Path, groups: int, volumes: int, rounds: int, idle_s: float) -
     with raft_groups(home, groups, metrics) as servers:
         fill(servers, volumes)
         command, server = partial(command_s, servers.supervisor.plan), servers.listen(1)
-        found = {
+        results = {
             _CREATE: median(lambda: command("format", f"keel://{server}/new{next(numbers)}", "--store", servers.store)),
             _LIST: median(lambda: command("volume", "list", server)),
             "`keelfs volume show`": median(lambda: command("volume", "show", f"keel://{server}/{_FIRST}")),
@@ -74,17 +74,17 @@ def measure(home: Path, groups: int, volumes: int, rounds: int, idle_s: float) -
         with dashboard(servers.supervisor.plan, _FIRST) as page_s:
             pages = {path: median(partial(page_s, path)) for path in PAGE_PATHS}
         print(f"{groups} groups:", *(f"{path} {seconds:.2f}" for path, seconds in pages.items()), file=sys.stderr)
-        found |= {_PAGE: max(pages.values()), "a scrape of the first group's metrics": _scrape_s(metrics)}
+        results |= {_PAGE: max(pages.values()), "a scrape of the first group's metrics": _scrape_s(metrics)}
         before_s = cpu_s(servers.pids)
         time.sleep(idle_s)
-        return found | {_IDLE: (cpu_s(servers.pids) - before_s) / idle_s}
+        return results | {_IDLE: (cpu_s(servers.pids) - before_s) / idle_s}
 
 
 def table(by_groups: Mapping[int, Mapping[str, float]]) -> str:
     heads = [f"{groups} Raft group{'s' * (groups > 1)}" for groups in by_groups]
     lines = [f"| | {' | '.join(heads)} | goal |", "|---" * (len(heads) + 2) + "|"]
     for name in next(iter(by_groups.values())):
-        cells = " | ".join(f"{found[name]:.2f} s" for found in by_groups.values())
+        cells = " | ".join(f"{results[name]:.2f} s" for results in by_groups.values())
         lines.append(f"| {name} | {cells} | {f'{GOAL_S:g} s' if name in _WITH_GOAL else ''} |")
     return "\n".join(lines)
 
@@ -98,8 +98,10 @@ def main() -> int:
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="keelfs-volumes-", dir="/var/tmp") as home:
-        found = {one: measure(Path(home, str(one)), one, args.volumes, args.rounds, args.idle) for one in args.groups}
-    text = f"{args.volumes:,} volumes without backups, on one node with TLS. Medians of {args.rounds} runs.\n\n{table(found)}"
+        results = {
+            groups: measure(Path(home, str(groups)), groups, args.volumes, args.rounds, args.idle) for groups in args.groups
+        }
+    text = f"{args.volumes:,} volumes without backups, on one node with TLS. Medians of {args.rounds} runs.\n\n{table(results)}"
     print(text)
     if args.record:
         record("volumes", text)

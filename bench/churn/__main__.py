@@ -32,7 +32,7 @@ def _used_cpu_s(site: Site) -> float:
 
 
 def _sizes_mib(site: Site) -> dict[str, float]:
-    """Measure each process's own memory, and the directories, whose names end with a slash."""
+    """Return each process's anonymous memory and each directory's size, in MiB. Directory names end with a slash."""
     memory = {name: memory_bytes(program.pid)[1] / 2**20 for name, program in site.programs.items()}
     return memory | {f"{name}/": int(run(["du", "-sk", str(site.home / name)], 1).split()[0]) / 1024 for name in _DIRECTORIES}
 
@@ -55,16 +55,16 @@ def measure(site: Site, seconds: float, cores: float) -> list[str]:
             jobs += 1
         rows.append(sizes := _sizes_mib(site))
         print(f"{elapsed_s:7.0f} {jobs:7}", *[f"{sizes[name]:{max(len(name), 7)}.1f}" for name in columns], flush=True)
-        if row % 2 == 0:  # often enough that no queue grows each time by chance
+        if row % 2 == 0:  # with fewer censuses, a queue could grow in all of them by chance
             for name, program in site.programs.items():
                 censuses[name].append(census_of(program))
     print(f"\n{(_used_cpu_s(site) - began_cpu_s) / (time.monotonic() - began_s):.2f} cores. The censuses:")
     faults = _still_growing(rows)
-    for name, taken in censuses.items():
-        shown = (census.MALLOC, census.BLOCKS, census.GARBAGE, *census.RESOURCES)
-        print(f"{name}:", "; ".join(f"{what} {[counts[what] for counts in taken]}" for what in shown))
-        least = max(jobs // len(taken) // _JOBS_PER_VISIT - 1, 3)  # a leak of one entry for each visit
-        faults += [f"{name}: {what} {counts}" for what, counts in census.leaks(taken, least).items()]
+    for name, history in censuses.items():
+        counters = (census.MALLOC, census.BLOCKS, census.GARBAGE, *census.RESOURCES)
+        print(f"{name}:", "; ".join(f"{counter} {[counts[counter] for counts in history]}" for counter in counters))
+        min_growth = max(jobs // len(history) // _JOBS_PER_VISIT - 1, 3)  # a leak of one entry for each visit
+        faults += [f"{name}: {counter} {counts}" for counter, counts in census.leaks(history, min_growth).items()]
     return faults
 
 

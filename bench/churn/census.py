@@ -1,4 +1,4 @@
-"""Counts what a process holds, so that growth has a name. Resident memory shows a leak only after hours."""
+"""Counts a process's objects and resources, to identify what is growing. Resident memory shows a leak only after hours."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ BLOCKS: Final = "blocks of Python"
 GARBAGE: Final = "objects in dead cycles"
 _CONTAINERS: Final = (dict, list, set, deque, array, Recent)
 _DEPTH: Final = 3
-#: Containers that fill up slowly, with what limits them. Those whose type has a limit need not be listed.
+#: Containers that fill up slowly, and the limit that bounds each. Bounded container types need not be listed.
 _LIMITED: Final = {
     "AttrCache._children": "twice the cache's limit",
     "BlockMemory": "--buffer-size",
     "CachedDirectory": "the limit of DirCache, and _ABSENT_MAX and _DOUBT_MAX",
-    "ColdRequests._listed": "_LISTED_MAX",
+    "ColdRequests._resident_until_s": "_LISTED_MAX",
     "Dentries": "NodeTable",
     "DirCache._dirs": "its limit",
     "Directories._followed": "FOLLOWED_MAX",

@@ -1,4 +1,4 @@
-"""`python -m bench.churn.counted ARGUMENT...`: the keelfs command with small caches. At a signal, it writes its census."""
+"""`python -m bench.churn.counted ARGUMENT...`: runs keelfs with small caches, and writes a census on SIGURG."""
 
 from __future__ import annotations
 
@@ -19,20 +19,21 @@ from jepsen.defects import patch
 from jepsen.programs import Program
 from keelfs.base.bounded import BoundedMap, Recent
 
-_SIGNAL: Final = signal.SIGURG  # mounts ignore the usual ones
+_SIGNAL: Final = signal.SIGURG  # mounts ignore the usual signals
 _ENTRIES_MAX: Final = 500
 
 
 def census_of(program: Program) -> Counter[str]:
     """Get the census of a program that has called `answer_signal`."""
-    (path := program.log.with_suffix(".census")).unlink(missing_ok=True)
-    program.tell(_SIGNAL)
+    path = program.log.with_suffix(".census")
+    path.unlink(missing_ok=True)
+    program.send_signal(_SIGNAL)
     wait_until(path.exists, f"{program} wrote no census", program.log)
     return Counter(json.loads(path.read_text()))
 
 
 def answer_signal() -> None:
-    """Let this process write its census beside its log."""
+    """Install a signal handler that writes this process's census next to its log."""
 
     def write() -> None:
         draft = Path("/proc/self/fd/2").readlink().with_suffix(".draft")
@@ -42,10 +43,10 @@ def answer_signal() -> None:
     signal.signal(_SIGNAL, lambda *_: asyncio.get_running_loop().call_soon_threadsafe(write))
 
 
-def _cap(kind: type[object], most: int) -> None:
-    """Lower the limit that is the first argument of a constructor."""
+def _cap(kind: type[object], ceiling: int) -> None:
+    """Patch a constructor so that its first argument, a size limit, is at most `ceiling`."""
     init: Callable[..., None] = kind.__init__
-    patch(kind, __init__=lambda self, limit, *others: init(self, min(limit, most), *others))
+    patch(kind, __init__=lambda self, limit, *others: init(self, min(limit, ceiling), *others))
 
 
 def _shrink_mount() -> None:

@@ -31,14 +31,16 @@ def run_job(mounts: Sequence[Path], number: int) -> None:
     """Write a directory on one mount, read it on another, and remove the oldest one."""
     writer, reader = (mounts[turn % len(mounts)] / "jobs" for turn in (number, number + 1))
     remover = mounts[number // len(mounts) % len(mounts)] / "jobs"
-    contents = [os.urandom(size) for size in _FILE_BYTES + (1_200_000,) * (number % 5 == 0)]
-    (draft := writer / f"draft-{number}").mkdir()
+    sizes = (*_FILE_BYTES, 1_200_000) if number % 5 == 0 else _FILE_BYTES
+    contents = [os.urandom(size) for size in sizes]
+    draft = writer / f"draft-{number}"
+    draft.mkdir()
     for name, data in enumerate(contents):
         (draft / str(name)).write_bytes(data)
     (draft / "symlink").symlink_to("0")
     (draft / "link").hardlink_to(draft / "1")
     os.setxattr(draft / "0", f"user.job-{number}", b"value")
-    run(["setfacl", "-m", f"u:{10_000 + number}:r", str(draft / "2")])  # also a new process
+    run(["setfacl", "-m", f"u:{10_000 + number}:r", str(draft / "2")])  # this also shows the mount a new PID
     with open(draft / "scratch", "wb") as scratch:
         os.unlink(scratch.name)
         scratch.write(contents[2])
@@ -64,7 +66,7 @@ def _catch_up(*directories: Path) -> None:
 
 
 class Site:
-    """Three nodes and a mirror, with a mount at the leader, at a proxy and at the mirror. They end when `stack` closes."""
+    """Three nodes and a mirror, with one mount each at the leader, a proxy and the mirror. All stop when `stack` is closed."""
 
     def __init__(self, stack: ExitStack, home: Path) -> None:
         self.home = home
@@ -93,7 +95,7 @@ class Site:
         self._keelfs("quota", "set", jobs, "--bytes", "100GiB", "--trash-inodes", 100)
 
     def visit(self, job: int, turn: int) -> None:
-        """Give a job a quota and a snapshot, read that on old mounts and on a new one, and collect everybody's metrics."""
+        """Give a job a quota and a snapshot, read the snapshot on the existing mounts and a new one, and scrape all metrics."""
         directory = self.mounts[0] / f"jobs/{job}"
         self._keelfs("quota", "set", directory, "--bytes", "1GiB")
         self._keelfs("snapshot", "create", directory, f"s{job}")
@@ -125,5 +127,6 @@ class Site:
 
     def _keelfs(self, *arguments: object) -> None:
         command = [sys.executable, "-m", "keelfs", *map(str, arguments)]
-        if (done := subprocess.run(command, env=self._env, capture_output=True, text=True, check=False)).returncode:
-            raise BenchError(f"{' '.join(command[2:])} failed: {done.stderr}")
+        process = subprocess.run(command, env=self._env, capture_output=True, text=True, check=False)
+        if process.returncode:
+            raise BenchError(f"{' '.join(command[2:])} failed: {process.stderr}")

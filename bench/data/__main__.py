@@ -39,7 +39,7 @@ def parsed() -> argparse.Namespace:
 
 
 def measure(options: argparse.Namespace) -> tuple[Samples, str]:
-    """The samples, and the name and version of JuiceFS if it ran. Raises BenchError, HarnessError."""
+    """Run the selected parts. Return the samples, and JuiceFS's name and version if it ran. Raises BenchError, HarnessError."""
     settings = Settings(
         options.home,
         mounts=0,
@@ -56,21 +56,21 @@ def measure(options: argparse.Namespace) -> tuple[Samples, str]:
                 juicefs, systems[JUICEFS] = experiment.juicefs(f"--buffer-size={options.buffer_mib}")
             for _, name in interleaved(list(systems), options.rounds):
                 experiment.turn(systems[name], cases)
-        wanted = {
+        cases_by_system = {
             LOCKED: {case for case in CASES if f"lock-{case}" in options.parts},
             LARGE: {"cached"} if LARGE in options.parts and PAGES_LIMIT.exists() else set(),
         }
-        if names := [name for name in wanted if wanted[name]]:
+        if names := [name for name in cases_by_system if cases_by_system[name]]:
             with experiment.locked() as systems:
                 for _, name in interleaved(names, options.rounds):
-                    experiment.turn(systems[name], wanted[name])
+                    experiment.turn(systems[name], cases_by_system[name])
         if "streams" in options.parts:
             experiment.shards()
     return experiment.samples, juicefs
 
 
 def conditions(options: argparse.Namespace, juicefs: str) -> str:
-    """What a reader must know to repeat the run. `juicefs`: as `measure` returns it."""
+    """Describe what a reader needs to repeat the run. `juicefs` is the name and version that `measure` returns."""
     text = f"{os.cpu_count()} cores; {STREAMS} streams; medians of {options.rounds} rounds"
     text += f"; sizes scaled by {options.scale:g}" if options.scale != 1 else ""
     text += "".join(f"; `{option}`" for option in options.mount_options) + "."

@@ -32,12 +32,12 @@ LARGE: Final = "large"  # LOCKED, with READs of 4 MiB
 CASES: Final = ("write", "cold", "uncached", "random", "cached", "single")
 STREAMS: Final = 4
 SHARD_STREAMS: Final = (16, 64)
-_FILE_MIB: Final = 192  # of each stream. Together they are much larger than a mount's buffer.
+_FILE_MIB: Final = 192  # per stream; together the files are much larger than a mount's buffer
 _SHARD_MIB: Final = 32
-_RANDOM_READS: Final = 1500  # of each stream
+_RANDOM_READS: Final = 1500  # per stream
 _FILLS_MAX: Final = 8
 #: A read came from the disk cache if the store sent less than this share of the files.
-_STRAY: Final = 0.02
+_MISS_SHARE_MAX: Final = 0.02
 
 Samples = dict[tuple[str, str], list[Sample]]  # by system and case
 
@@ -51,7 +51,7 @@ class System:
 
 
 class Experiment:
-    """Collects `samples`. `profiles`: a directory for py-spy's stacks of each case of KeelFS, if they are wanted."""
+    """Runs cases and collects `samples`. If `profiles` is set, py-spy's stacks for each KeelFS case go into that directory."""
 
     def __init__(self, site: Site, profiles: Path | None) -> None:
         self._site, self._profiles = site, profiles
@@ -62,13 +62,13 @@ class Experiment:
         return System(KEELFS, lambda cache, *more: self._site.mount([STORE], *options, *more, cache=cache), self._site.objects)
 
     def juicefs(self, *options: str) -> tuple[str, System]:
-        """With its name and version."""
+        """Start JuiceFS. Return its name with its version, and the System."""
         title, mount = start_juicefs(self._site, *options)
         return title, System(JUICEFS, partial(mount, [STORE]), self._site.objects)
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[dict[str, System]]:
-        """LOCKED and LARGE: a volume on a second MinIO, which has TLS."""
+        """Yield the systems LOCKED and LARGE, which share a volume on a second MinIO with TLS."""
         site, lock = self._site, LockTime(self._site.fresh("lock"))
 
         def mount(cache: Path, *options: str) -> list[Path]:
@@ -76,7 +76,7 @@ class Experiment:
                 return site.mount([STORE], *options, volume=LOCKED, cache=cache)
 
         def large(cache: Path) -> list[Path]:
-            before = PAGES_LIMIT.read_text()  # of the whole machine, and only new mounts look at it
+            before = PAGES_LIMIT.read_text()  # a machine-wide setting that affects only new mounts
             try:
                 PAGES_LIMIT.write_text(str(MAX_READ_BYTES // PAGE_BYTES))
                 (root,) = mount(cache)
@@ -88,54 +88,57 @@ class Experiment:
         with site.scope(), patch.dict(os.environ, AWS_CA_BUNDLE=os.environ["KEELFS_TLS_CA"]):
             endpoint, objects = site.start_store(9443, tls=True)
             site.format(LOCKED, endpoint=endpoint)
-            yield {name: System(name, how, objects, lock) for name, how in ((LOCKED, mount), (LARGE, large))}
+            yield {name: System(name, mounter, objects, lock) for name, mounter in ((LOCKED, mount), (LARGE, large))}
 
     def turn(self, system: System, cases: Collection[str]) -> None:
         """Write new files and read them. Each case gets a new mount, so that none finds the data in memory."""
-        folder, found = self._site.fresh("streams").name, {}
+        folder = self._site.fresh("streams").name
+        results = {}
         with self._storage(system) as cache:
             with self._mounted(system, cache) as (root, meter):
                 (root / folder).mkdir()
-                found["write"] = self._run(system, "write", meter, root / folder, is_wanted="write" in cases)
+                results["write"] = self._run(system, "write", meter, root / folder, is_wanted="write" in cases)
             shutil.rmtree(cache, ignore_errors=True)
             if "uncached" in cases:
                 with self._mounted(system, cache, "--cache-size=0") as (root, meter):
-                    found["uncached"] = self._run(system, "uncached", meter, root / folder)
+                    results["uncached"] = self._run(system, "uncached", meter, root / folder)
             cached = [case for case in ("random", "cached", "single") if case in cases]
             if cached or "cold" in cases:
                 with self._mounted(system, cache) as (root, meter):
                     cold = self._run(system, "cold", meter, root / folder, is_wanted="cold" in cases)
-                    found["cold"] = replace(cold, kept_mb=int(run(["du", "-s", "-B1", str(cache)]).split()[0]) / 1e6)
+                    results["cold"] = replace(cold, kept_mb=int(run(["du", "-s", "-B1", str(cache)]).split()[0]) / 1e6)
                     if cached:
                         self._fill(meter, root / folder)
-            found |= {case: self._from_cache(system, case, cache, folder) for case in cached}
+            results |= {case: self._from_cache(system, case, cache, folder) for case in cached}
         for case in cases:
-            self.samples[system.name, case].append(found[case])
+            self.samples[system.name, case].append(results[case])
 
     def _from_cache(self, system: System, case: str, cache: Path, folder: str) -> Sample:
         for _ in range(_FILLS_MAX):
             with self._mounted(system, cache) as (root, meter):
-                if self._is_cached(found := self._run(system, case, meter, root / folder)):
-                    return found
+                if self._is_cached(sample := self._run(system, case, meter, root / folder)):
+                    return sample
                 self._fill(meter, root / folder)
         raise BenchError(f"{system.name} does not keep the files in its disk cache; check the free space of --home")
 
     def _fill(self, meter: Meter, folder: Path) -> None:
-        """Both systems leave blocks out of the cache while its disk is slower than the store."""
+        """Reread the files until they are in the disk cache. Both systems skip caching while the disk is slower
+        than the store.
+        """
         for _ in range(_FILLS_MAX):
             if self._is_cached(meter.measure(*self._work("cold", folder))):
                 return
 
     def _is_cached(self, sample: Sample) -> bool:
-        return sample.store_mb < _STRAY * self._size * STREAMS / 1e6
+        return sample.store_mb < _MISS_SHARE_MAX * self._size * STREAMS / 1e6
 
     def _run(self, system: System, case: str, meter: Meter, folder: Path, *, is_wanted: bool = True) -> Sample:
         work = self._work(case, folder)
-        return self._shown(system, case, meter, *work) if is_wanted else meter.measure(*work)
+        return self._measure_and_print(system, case, meter, *work) if is_wanted else meter.measure(*work)
 
     def _work(self, case: str, folder: Path) -> tuple[Sequence[jobs.Job], int]:
-        """The jobs of a case, and the bytes that they move. The kernel forgets the pages that they will read."""
-        size, paths = self._size, [folder / str(at) for at in range(STREAMS)]
+        """Return a case's jobs and the bytes that they transfer. Files to be read are first evicted from the page cache."""
+        size, paths = self._size, [folder / str(index) for index in range(STREAMS)]
         if case == "write":
             return [partial(jobs.write_file, path, size) for path in paths], STREAMS * size
         for path in paths:
@@ -148,31 +151,33 @@ class Experiment:
         return [partial(_in_sequence, readers)] if case == "single" else readers, STREAMS * size
 
     def shards(self) -> None:
-        """A data loader reads shards, several at a time. Its mount has no disk cache, which would hide repeated fetches."""
+        """Measure a data loader that reads several shards at a time. The disk cache is off, as it would hide
+        repeated fetches.
+        """
         system, size = self.keelfs("--cache-size=0"), self._site.settings.size(_SHARD_MIB)
-        names = [f"shard{at}" for at in range(max(SHARD_STREAMS))]
+        names = [f"shard{index}" for index in range(max(SHARD_STREAMS))]
         with self._storage(system) as cache:
             writers = [partial(jobs.write_file, self._site.source / name, size) for name in names]
-            jobs.together([partial(_in_sequence, writers[at::STREAMS]) for at in range(STREAMS)])
+            jobs.together([partial(_in_sequence, writers[index::STREAMS]) for index in range(STREAMS)])
             for count in SHARD_STREAMS:
                 with self._mounted(system, cache) as (root, meter):
-                    groups = [[root / name for name in names[at : at + count]] for at in range(0, len(names), count)]
+                    groups = [[root / name for name in names[start : start + count]] for start in range(0, len(names), count)]
                     loader = partial(_in_sequence, [partial(jobs.read_in_turns, paths, size) for paths in groups])
                     case = f"streams{count}"
-                    self.samples[KEELFS, case].append(self._shown(system, case, meter, [loader], size * len(names)))
+                    self.samples[KEELFS, case].append(self._measure_and_print(system, case, meter, [loader], size * len(names)))
 
-    def _shown(self, system: System, case: str, meter: Meter, work: Sequence[jobs.Job], size: int) -> Sample:
+    def _measure_and_print(self, system: System, case: str, meter: Meter, work: Sequence[jobs.Job], size: int) -> Sample:
         with contextlib.ExitStack() as stack:
             if self._profiles and system.name != JUICEFS:
                 stack.enter_context(profiled(meter.pid, self._profiles / f"stacks-{system.name}-{case}.txt"))
             sample = meter.measure(work, size)
-            shown = " ".join(f"{name}={number(value)}" for name, value in asdict(sample).items() if value)
-            print(f"{system.name} {case}: {shown}", file=sys.stderr)
+            summary = " ".join(f"{name}={number(value)}" for name, value in asdict(sample).items() if value)
+            print(f"{system.name} {case}: {summary}", file=sys.stderr)
         return sample
 
     @contextlib.contextmanager
     def _storage(self, system: System) -> Iterator[Path]:
-        """Yields a cache directory. Afterwards it frees that, and the blocks in MinIO, which would fill the memory."""
+        """Yield a cache directory. Afterwards, delete it and MinIO's blocks, which would otherwise fill the memory."""
         cache = self._site.fresh("cache")
         try:
             yield cache
@@ -184,10 +189,10 @@ class Experiment:
     def _mounted(self, system: System, cache: Path, *options: str) -> Iterator[tuple[Path, Meter]]:
         with self._site.scope():
             (root,) = system.mount(cache, *options)
-            # The first transfer loads libraries and makes a connection. That belongs to no case.
-            apart = root / self._site.fresh("first").name
-            apart.mkdir()
-            jobs.write_file(apart / "file", jobs.MIB)
+            # Warm up: the first transfer loads libraries and opens a connection, which must not count toward any case.
+            warmup_dir = root / self._site.fresh("first").name
+            warmup_dir.mkdir()
+            jobs.write_file(warmup_dir / "file", jobs.MIB)
             yield root, Meter(self._site, system.lock)
 
 

@@ -19,7 +19,7 @@ class LockTime:
         self.environment = {"LD_PRELOAD": str(library), "LOCK_TIME_DIR": str(directory)}
 
     def held_s(self, pid: int) -> float:
-        """Since the start of the process. Raises BenchError."""
+        """Return the seconds for which the process has held the lock since its start. Raises BenchError."""
         file = self._directory / str(pid)
         held_ns = int.from_bytes(file.read_bytes(), sys.byteorder) if file.exists() else 0
         if not held_ns:

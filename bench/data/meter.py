@@ -1,4 +1,4 @@
-"""What a mount uses while programs work on it."""
+"""Measures a mount's resource use under a workload."""
 
 from __future__ import annotations
 
@@ -48,20 +48,22 @@ class Meter:
         self._idle_bytes = processes.memory_bytes(self.pid)[0]
 
     def measure(self, work: Sequence[jobs.Job], size: int) -> Sample:
-        """Run jobs that move `size` bytes in all. Work that the mount does after their end counts as its CPU time."""
+        """Run and measure jobs that transfer `size` bytes in total. CPU time includes the mount's background work
+        afterwards.
+        """
         run(["sync", "--file-system", str(self._home)])
         processes.reset_peak(self.pid)
         threads, lock_s, before = processes.threads_cpu_s(self._pids), self._lock_s(), self._counters()
         spans = jobs.together(work)
         processes.await_idle(self._pids)
         cpu_s, programs_s, store_bytes = (now - then for now, then in zip(self._counters(), before, strict=True))
-        used = {thread: now - threads.get(thread, 0.0) for thread, now in processes.threads_cpu_s(self._pids).items()}
+        thread_cpu_s = {thread: now - threads.get(thread, 0.0) for thread, now in processes.threads_cpu_s(self._pids).items()}
         gb = size / 1e9
         return Sample(
             mb_per_s=size / 1e6 / (max(end for _, end in spans) - min(began for began, _ in spans)),
             cpu=cpu_s / gb,
-            busiest_thread=max(used.values()) / gb,
-            main_thread=used[self.pid] / gb,
+            busiest_thread=max(thread_cpu_s.values()) / gb,
+            main_thread=thread_cpu_s[self.pid] / gb,
             lock=(self._lock_s() - lock_s) / gb,
             programs_cpu=programs_s / gb,
             moved_mb=size / 1e6,
@@ -78,7 +80,7 @@ class Meter:
 
 @contextlib.contextmanager
 def profiled(pid: int, file: Path) -> Iterator[None]:
-    """py-spy writes the stacks that hold the interpreter lock into `file`. The most frequent lines are printed."""
+    """Record the stacks that hold the interpreter lock in `file`, with py-spy. Afterwards, print the most frequent lines."""
     command = [
         str(Path(sys.executable).with_name("py-spy")),
         "record",
@@ -92,7 +94,7 @@ def profiled(pid: int, file: Path) -> Iterator[None]:
     file.parent.mkdir(parents=True, exist_ok=True)
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as sampler:
         try:
-            if not sampler.stdout or not sampler.stdout.readline():  # it greets when it has attached
+            if not sampler.stdout or not sampler.stdout.readline():  # py-spy prints a line once it has attached
                 raise BenchError("py-spy failed; its error is shown above")
             yield
         finally:

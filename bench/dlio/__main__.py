@@ -33,26 +33,26 @@ _HEAD: Final = "| workload | KeelFS | JuiceFS | ratio | local disk |", "|---|---
 _LLAMA: Final = "llama"
 _PARAMETERS: Final = 8_030_000_000 // 200  # of Llama 3 8B
 _BUSY: Final = 0.90
-_AIM: Final = 0.93  # a try that aimed at the limit itself would fail every other time
+_AIM: Final = 0.93  # aiming at _BUSY itself would fail half the time
 _TRIES: Final = 6
 
 
 def most_accelerators(epoch: Callable[[float], Epoch], h100_bytes_per_s: float) -> tuple[float, Epoch]:
     """Find how many accelerators stay 90% busy, and return the epoch that proves it. Raises BenchError.
 
-    The search goes down from what an epoch without computation reads. Going up would reward a slow first step,
-    which DLIO does not count although the readers work ahead in it.
+    The search starts at the read rate of an epoch without computation, and goes down. Searching upward would reward a slow
+    first step, which DLIO does not count although the readers prefetch during it.
     """
     count = epoch(math.inf).bytes_per_s / h100_bytes_per_s / _AIM
     for _ in range(_TRIES):
-        if (tried := epoch(count)).utilization >= _BUSY:
-            return count, tried
-        count *= tried.utilization / _AIM
+        if (attempt := epoch(count)).utilization >= _BUSY:
+            return count, attempt
+        count *= attempt.utilization / _AIM
     raise BenchError(f"none of {_TRIES} epochs kept the accelerators {_BUSY:.0%} busy; use an idle machine or a larger --scale")
 
 
 class Experiment:
-    """Methods raise BenchError."""
+    """Runs DLIO's workloads on KeelFS, JuiceFS and the local disk. Methods raise BenchError."""
 
     def __init__(self, site: Site, dlio: Dlio) -> None:
         self._site, self._dlio = site, dlio
@@ -62,7 +62,8 @@ class Experiment:
     def training(self, training: Training) -> Iterator[str]:
         """Yield the workload's row."""
         training = replace(training, files=max(1, round(training.files * self._site.settings.scale)))
-        self._dlio.generate(training, local := self._site.fresh(training.name))
+        local = self._site.fresh(training.name)
+        self._dlio.generate(training, local)
         for mount in self._mounts.values():
             with self._site.scope():
                 (root,) = mount([STORE])
@@ -96,9 +97,9 @@ class Experiment:
                 saves_s.append(self._dlio.save_s(parameters, root / _LLAMA))
             with self._cold(system, size) as root:
                 loads_s.append(self._dlio.load_s(root / _LLAMA))
-        for what, times_s in (("save", saves_s), ("load", loads_s)):
+        for action, times_s in (("save", saves_s), ("load", loads_s)):
             ceiling, *rates = (size / seconds for seconds in times_s)
-            yield _row(f"Llama checkpoint: {what}", [*map(_rate, rates)], rates, ceiling)
+            yield _row(f"Llama checkpoint: {action}", [*map(_rate, rates)], rates, ceiling)
 
     @contextlib.contextmanager
     def _cold(self, system: str, size: int) -> Iterator[Path]:
@@ -109,9 +110,9 @@ class Experiment:
             before = site.link.sent_bytes()
             yield root
             sent = site.link.sent_bytes() - before
-        print(said := f"{system}: the store sent {sent / 1e6:.0f} MB for {size / 1e6:.0f} MB of files", file=sys.stderr)
+        print(message := f"{system}: the store sent {sent / 1e6:.0f} MB for {size / 1e6:.0f} MB of files", file=sys.stderr)
         if sent < size:
-            raise BenchError(f"{said}, so they were cached or compressed; check --mount-options")
+            raise BenchError(f"{message}, so they were cached or compressed; check --mount-options")
 
 
 def _evict(folder: Path) -> None:
@@ -129,16 +130,17 @@ def _row(title: str, cells: Sequence[str], figures: Sequence[float], ceiling: fl
 
 
 def table(rows: Sequence[str], conditions: str, earlier: str = "") -> str:
-    """Make the table. The other rows of an `earlier` one stay if it had the same conditions."""
-    kept = [line for line in earlier.splitlines() if line.startswith("|")] if conditions in earlier.splitlines() else []
-    by_title = {row.split("|")[1]: row for row in (*_HEAD, *kept, *rows)}
+    """Build the table. Rows of an `earlier` table that were not measured again are kept, if its conditions were the same."""
+    earlier_rows = [line for line in earlier.splitlines() if line.startswith("|")] if conditions in earlier.splitlines() else []
+    by_title = {row.split("|")[1]: row for row in (*_HEAD, *earlier_rows, *rows)}
     return "\n".join([*by_title.values(), "", conditions])
 
 
 def parsed() -> argparse.Namespace:
-    parser = peers.parser_for("dlio", __doc__, [*(one.name for one in TRAININGS), _LLAMA])
+    parser = peers.parser_for("dlio", __doc__, [*(training.name for training in TRAININGS), _LLAMA])
     peers.add_juicefs(parser)
-    add, python = parser.add_argument, f"{Path(__file__).resolve().parents[2]}/.venv-dlio/bin/python"
+    add = parser.add_argument
+    python = f"{Path(__file__).resolve().parents[2]}/.venv-dlio/bin/python"
     add("--link-mbit", type=float, default=1000, help="rate of the link to the store, in each direction")
     add("--python", type=os.path.abspath, default=python, help="of the environment that has DLIO; default: %(default)s")
     parser.set_defaults(mounts=1)
@@ -154,7 +156,7 @@ def compare(options: argparse.Namespace) -> None:
     with running(Settings(**{name: getattr(options, name) for name in Settings.__dataclass_fields__})) as site:
         print(site.conditions(), file=sys.stderr)
         experiment = Experiment(site, Dlio(options.python))
-        rows = [row for one in TRAININGS if one.name in options.parts for row in experiment.training(one)]
+        rows = [row for training in TRAININGS if training.name in options.parts for row in experiment.training(training)]
         rows += experiment.checkpoint() if _LLAMA in options.parts else ()
     conditions = f"{os.cpu_count()} cores, {experiment.juicefs}. Origins: {options.origins}."
     print(text := table(rows, conditions, recorded(TABLE) if options.record else ""))

@@ -20,19 +20,19 @@ class Training:
     files: int
     sample_bytes: int
     batch: int  # samples
-    step_s: float  # what an H100 computes for a batch
-    changes: tuple[str, ...]  # to DLIO's settings
+    step_s: float  # an H100's compute time for one batch
+    changes: tuple[str, ...]  # overrides of DLIO's settings
 
     @property
     def h100_bytes_per_s(self) -> float:
-        """What an accelerator reads if it never waits."""
+        """The read rate of an accelerator that never waits for data."""
         return self.batch * self.sample_bytes / self.step_s
 
 
 #: With the default of two batches, the loader idles while it waits for one file.
 _AHEAD: Final = "reader.prefetch_size=16"
 TRAININGS: Final = (
-    # A real batch has 1 GB, so this one is an eighth of one of its seven samples.
+    # A real batch has seven samples and 1 GB. Here it is scaled down to an eighth of one sample.
     Training("unet3d", "3D U-Net", 32, 146_600_628 // 8, 1, 0.323 / 7 / 8, (_AHEAD, "dataset.record_length_stdev=8542726")),
     Training("resnet50", "ResNet-50", 8, 114_660, 400, 0.224, ("dataset.num_samples_per_file=600",)),
     Training("cosmoflow", "CosmoFlow", 200, 2_828_486, 1, 0.0035, (_AHEAD,)),
@@ -47,13 +47,13 @@ print(time.monotonic() - began)
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
-    utilization: float  # of 1; DLIO leaves out the first step
-    bytes_per_s: float  # with the first step
+    utilization: float  # from 0 to 1; DLIO excludes the first step
+    bytes_per_s: float  # includes the first step
 
 
 @dataclass(frozen=True, slots=True)
 class Dlio:
-    """Methods raise BenchError."""
+    """Runs DLIO with the interpreter `python`. Methods raise BenchError."""
 
     python: str
 
@@ -61,9 +61,9 @@ class Dlio:
         self._run(training, data, "workflow.generate_data=True", "workflow.train=False")
 
     def train(self, training: Training, data: Path, accelerators: float) -> Epoch:
-        """Run one epoch. One process stands for all accelerators, so their number divides the time of a step."""
+        """Run one epoch. A single process simulates all accelerators, so the time of a step is divided by their number."""
         summary = self._run(training, data, f"train.computation_time={training.step_s / accelerators:.9f}")["summary"]
-        # The sizes are random, and the mean of so few is not the nominal one.
+        # Use the actual sample size: sizes are random, and with so few files their mean differs from the nominal size.
         sample_bytes = size_of(data / "train") / training.files / summary["num_samples_per_file"]
         metric = summary["metric"]
         return Epoch(
@@ -71,9 +71,14 @@ class Dlio:
         )
 
     def save_s(self, parameters: int, folder: Path) -> float:
-        """Save weights of 2 bytes and Adam's three states of 4 bytes. DLIO needs a step of training before that."""
+        """Save a checkpoint and return the seconds that it took.
+
+        Each parameter has a 2-byte weight and three 4-byte Adam states. DLIO must run a training step before it saves.
+        """
         sizes = f"model_size={2 * parameters}", f"optimization_groups=[{4 * parameters}]"
-        settings = [f"checkpoint.{one}" for one in (*sizes, f"checkpoint_folder='{folder}'", "checkpoint_after_epoch=1")]
+        settings = [
+            f"checkpoint.{setting}" for setting in (*sizes, f"checkpoint_folder='{folder}'", "checkpoint_after_epoch=1")
+        ]
         step = Training("unet3d", "", 4, 1024, 1, 0, ("dataset.record_length_stdev=0", "train.computation_time=0.001"))
         reports = self._run(step, Path("data"), "workflow.generate_data=True", "workflow.checkpoint=True", *settings)
         span = reports["per_epoch_stats"]["1"]["ckpt1"]
@@ -90,14 +95,14 @@ class Dlio:
         settings += ["workflow.checkpoint=False", "checkpoint.model_size=0", "checkpoint.layer_parameters=[]"]
         settings += ["output.folder=.", *training.changes, *more]
         with tempfile.TemporaryDirectory(prefix="keelfs-dlio-") as home:
-            # The generator calls this program of NVIDIA's DALI, whose indexes only DALI reads.
+            # Stub out this tool of NVIDIA's DALI. The generator calls it, but only DALI reads its indexes.
             Path(home, "tfrecord2idx").symlink_to("/bin/true")
             command = ["env", "-C", home, f"PATH={home}:{os.environ['PATH']}", "DFTRACER_ENABLE=0", self.python]
             command += ["-m", "dlio_benchmark.main", f"workload={training.name}_h100"]
-            run([*command, *(f"++workload.{one}" for one in settings)])
+            run([*command, *(f"++workload.{setting}" for setting in settings)])
             return {report.stem: json.loads(report.read_text()) for report in Path(home).glob("*.json")}
 
 
 def size_of(folder: Path) -> int:
-    """Add up the bytes of its files."""
+    """Return the total size of the files in a folder, in bytes."""
     return sum(file.stat().st_size for file in folder.iterdir())

@@ -43,12 +43,12 @@ def parsed() -> argparse.Namespace:
     return options
 
 
-def _start(stack: ExitStack, name: str, setup: Setup, more: Sequence[str]) -> tuple[System, list[Path]]:
-    """Start a system with two mounts. `more`: options for those of KeelFS."""
+def _start(stack: ExitStack, name: str, setup: Setup, keelfs_options: Sequence[str]) -> tuple[System, list[Path]]:
+    """Start a system with two mounts. `keelfs_options` are extra mount options for KeelFS."""
     system: Local | KeelFS3 | JuiceFS = Local(name, setup)
     if name == KEELFS:
         system = KeelFS3(name, setup)
-        system.mount_options = (f"--cache-size={CACHE_MIB}MiB", f"--buffer-size={_BUFFER_MIB}MiB", *more)
+        system.mount_options = (f"--cache-size={CACHE_MIB}MiB", f"--buffer-size={_BUFFER_MIB}MiB", *keelfs_options)
     elif name == JUICEFS:
         system = JuiceFS(name, setup, "everysec")
         system.mount_options = (f"--cache-size={CACHE_MIB}", f"--buffer-size={_BUFFER_MIB}")
@@ -63,7 +63,7 @@ def _start(stack: ExitStack, name: str, setup: Setup, more: Sequence[str]) -> tu
 def _round(
     options: argparse.Namespace, setup: Setup, patterns: Sequence[Pattern]
 ) -> Iterator[tuple[Pattern, str, dict[str, Sample]]]:
-    """Start all systems anew, and let them take turns at each pattern."""
+    """Start fresh instances of all systems, and run each pattern on each of them in turn."""
     with ExitStack() as stack:
         home = Path(tempfile.mkdtemp(prefix="io500-", dir=setup.home))
         stack.callback(shutil.rmtree, home, ignore_errors=True)
@@ -82,7 +82,7 @@ def _round(
 
 def _conditions(options: argparse.Namespace, setup: Setup, patterns: Sequence[Pattern]) -> str:
     """Describe what a reader needs to repeat the run."""
-    sizes = [f"{one.title} {one.amount:,.0f}{'' if one.counts_files else ' MB'}" for one in patterns]
+    sizes = [f"{pattern.title} {pattern.amount:,.0f}{'' if pattern.counts_files else ' MB'}" for pattern in patterns]
     return (
         f"Rounds: {options.rounds}. Sizes: {'; '.join(sizes)}. CPU times are those of the mounts + the metadata servers.\n"
         f"Each mount has a buffer of {_BUFFER_MIB} MiB and a disk cache of {CACHE_MIB >> 10} GiB, "
@@ -97,11 +97,15 @@ def compare(options: argparse.Namespace) -> None:
     home = options.home
     setup = with_juicefs(home, options.juicefs) if JUICEFS in options.systems else Setup(home)
     options.minio = find_minio(Settings(home, minio=options.minio))
-    chosen = [replace(one, count=max(1, round(one.count * options.scale))) for one in PATTERNS if one.name in options.parts]
-    conditions = _conditions(options, setup, chosen)  # it fails now if a program is missing
-    results: dict[Pattern, dict[str, list[dict[str, Sample]]]] = {pattern: defaultdict(list) for pattern in chosen}
+    patterns = [
+        replace(pattern, count=max(1, round(pattern.count * options.scale)))
+        for pattern in PATTERNS
+        if pattern.name in options.parts
+    ]
+    conditions = _conditions(options, setup, patterns)  # fail early if a program is missing
+    results: dict[Pattern, dict[str, list[dict[str, Sample]]]] = {pattern: defaultdict(list) for pattern in patterns}
     for _ in range(options.rounds):
-        for pattern, name, phases in _round(options, setup, chosen):
+        for pattern, name, phases in _round(options, setup, patterns):
             results[pattern][name].append(phases)
         options.systems.reverse()  # no system is always the first
     print(text := f"{table(results)}\n\n{conditions}")

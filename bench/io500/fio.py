@@ -1,7 +1,7 @@
-"""Runs fio's jobs from a common start, and keeps its preparations away from the file system that is measured.
+"""Starts fio's jobs simultaneously, and keeps fio's setup away from the measured file system.
 
-Before its jobs start, fio looks at every file and creates the missing ones. That would warm the caches and hide lost files.
-So each job reaches its directory through a symbolic link, which leads to local stand-ins until all jobs are ready.
+Before its jobs start, fio stats every file and creates the missing ones. That would warm the caches and hide lost files. So
+each job reaches its directory through a symbolic link, which points to local placeholder files until all jobs are ready.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Job:
 
 @contextlib.contextmanager
 def prepared(jobs: Sequence[Job]) -> Iterator[Callable[[], None]]:
-    """Yield a function that runs the jobs to their end. Raises BenchError if one fails, or does less than it should."""
+    """Yield a function that runs the jobs to completion. Raises BenchError if a job fails or transfers too few bytes."""
     with contextlib.ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-fio-", dir="/dev/shm")))
         arrivals, gate, log = _fifo(stack, home / "arrivals"), _fifo(stack, home / "gate"), home / "log"
@@ -89,7 +89,7 @@ def _await_jobs(fio: subprocess.Popen[bytes], arrivals: int, count: int, log: Pa
 
 
 def _failure(log: Path) -> BenchError:
-    """Collect fio's complaints. It writes some of them at the top of its report."""
+    """Build an error from fio's messages, some of which are at the top of its report."""
     texts = [file.read_text(errors="replace") for file in (log, log.with_name("report")) if file.exists()]
     lines = [line for line in "".join(texts).partition("{\n")[0].splitlines() if "Saving output" not in line]
     return BenchError(f"fio failed: {'; '.join(lines[:5])}")

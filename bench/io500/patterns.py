@@ -26,7 +26,7 @@ class Pattern:
     name: str  # in IO500
     title: str
     phases: tuple[str, ...]
-    count: int  # transfers of a rank
+    count: int  # transfers per rank
     transfer_bytes: int
     is_shared: bool  # the ranks work in one file, or in one directory
 
@@ -44,7 +44,7 @@ class Pattern:
 PATTERNS: Final = (
     Pattern("ior-easy", "large files", ("write", *EPOCHS), 128, 2 << 20, is_shared=False),
     Pattern("ior-hard", "one shared file", ("write", "read"), 500, 47_008, is_shared=True),
-    # These engines of fio only pretend to transfer their byte.
+    # fio's metadata engines count one byte per file, but transfer nothing.
     Pattern("mdtest-easy", "empty files", ("create", "stat", "delete"), 2000, 1, is_shared=False),
     Pattern("mdtest-hard", "small files", ("write", "stat", "read", "delete"), 750, 3901, is_shared=True),
 )
@@ -60,22 +60,22 @@ class Sample:
 
 
 def jobs(pattern: Pattern, phase: str, roots: Sequence[Path]) -> Iterator[fio.Job]:
-    """Yield the job of each rank. `roots`: the same directory in both mounts."""
+    """Yield the job of each rank. `roots` are the paths of the same directory on the two mounts."""
     size, moved = pattern.transfer_bytes, pattern.count * pattern.transfer_bytes
     for rank in range(RANKS):
         writer = rank if phase in _WRITING else (rank + 1) % RANKS
         directory = roots[rank % 2] / ("shared" if pattern.is_shared else str(writer))
         options = [f"bs={size}", f"ioengine={_ENGINES.get(phase, 'psync')}", f"allow_file_create={phase in _WRITING:d}"]
-        if phase not in _ENGINES:  # each transfer repeats its writer and its offset, and readers compare every byte
+        if phase not in _ENGINES:  # the data encodes its writer and offset, and readers verify every byte
             options += ["verify=pattern", f'verify_pattern="writer-{writer}"%o', f"do_verify={phase != 'write':d}"]
-        way = "rw=write" if phase in _WRITING else "rw=read"
+        direction = "rw=write" if phase in _WRITING else "rw=read"
         if pattern.counts_files:
-            yield fio.Job(directory, f"rank{writer}", pattern.count, size, moved, (*options, way))
+            yield fio.Job(directory, f"rank{writer}", pattern.count, size, moved, (*options, direction))
         elif pattern.is_shared:
-            strided = f"{way}:{(RANKS - 1) * size}", f"offset={writer * size}"
+            strided = f"{direction}:{(RANKS - 1) * size}", f"offset={writer * size}"
             yield fio.Job(directory, "data", 1, RANKS * moved, moved, (*options, *strided, "end_fsync=1"))
         else:
-            yield fio.Job(directory, "data", 1, moved, moved, (*options, way, "end_fsync=1"))
+            yield fio.Job(directory, "data", 1, moved, moved, (*options, direction, "end_fsync=1"))
 
 
 def measure(system: System, pattern: Pattern, roots: Sequence[Path]) -> Iterator[tuple[str, Sample]]:
@@ -89,13 +89,13 @@ def measure(system: System, pattern: Pattern, roots: Sequence[Path]) -> Iterator
             for job in work:
                 drop_pages(job.directory / f"{job.stem}.0")
         if phase != EPOCHS[1]:
-            run(["sync", "--file-system", str(system.home)])  # or this phase would pay for the dirty pages of others
+            run(["sync", "--file-system", str(system.home)])  # or this phase would pay for flushing earlier writes
         # A pause between the epochs would let a mount fill its cache for free.
         yield phase, _timed(system, work, settles=phase != EPOCHS[0])
     if pattern.counts_files:
         for job in jobs(pattern, pattern.phases[0], roots):
-            if left := os.listdir(job.directory):
-                raise BenchError(f"{job.directory} still has {len(left)} files that the other mount has deleted")
+            if leftovers := os.listdir(job.directory):
+                raise BenchError(f"{job.directory} still has {len(leftovers)} files that the other mount has deleted")
 
 
 def _timed(system: System, work: Sequence[fio.Job], *, settles: bool) -> Sample:

@@ -22,21 +22,25 @@ Rounds = Mapping[str, Sequence[Mapping[str, Sample]]]  # by system, round and ph
 
 
 def table(results: Mapping[Pattern, Rounds]) -> str:
-    """Render the medians in Markdown. Of two epochs, only the sum counts; their own ratios are in parentheses."""
-    lines, counted = [_HEAD], []
+    """Render the medians in Markdown. The two read epochs count as one result; their separate ratios are in parentheses."""
+    lines, median_ratios = [_HEAD], []
     for pattern, rounds in results.items():
         for phase in (*pattern.phases, *([_BOTH] if EPOCHS[0] in pattern.phases else [])):
-            ours, theirs, local = ([_sample(one, phase) for one in rounds.get(name, ())] for name in (KEELFS, JUICEFS, LOCAL))
-            ratios = [other.seconds / one.seconds for one, other in zip(ours, theirs, strict=False)]
+            ours, theirs, local = (
+                [_sample(phases, phase) for phases in rounds.get(name, ())] for name in (KEELFS, JUICEFS, LOCAL)
+            )
+            ratios = [juicefs.seconds / keelfs.seconds for keelfs, juicefs in zip(ours, theirs, strict=False)]
             if ratios and phase not in EPOCHS:
-                counted.append(median(ratios))
+                median_ratios.append(median(ratios))
             rates = _rate(pattern, ours), _rate(pattern, theirs), _ratio(phase, ratios), _rate(pattern, local)
             lines.append(
                 f"| {pattern.title}: {phase} | {' | '.join(rates)} | {_cpu(pattern, ours)} | {_cpu(pattern, theirs)} |"
             )
-    if counted:
-        mean, behind = geometric_mean(counted), sum(ratio < 1 for ratio in counted)
-        lines.append(f"\nThe geometric mean of the ratios is **{mean:.2f}**. KeelFS is behind in {behind} of {len(counted)}.")
+    if median_ratios:
+        mean, behind = geometric_mean(median_ratios), sum(ratio < 1 for ratio in median_ratios)
+        lines.append(
+            f"\nThe geometric mean of the ratios is **{mean:.2f}**. KeelFS is behind in {behind} of {len(median_ratios)}."
+        )
     return "\n".join(lines)
 
 
@@ -56,21 +60,21 @@ def _ratio(phase: str, ratios: Sequence[float]) -> str:
 
 def _rate(pattern: Pattern, samples: Sequence[Sample]) -> str:
     unit = "files/s" if pattern.counts_files else "MB/s"
-    return f"{number(median(pattern.amount / one.seconds for one in samples))} {unit}" if samples else "-"
+    return f"{number(median(pattern.amount / sample.seconds for sample in samples))} {unit}" if samples else "-"
 
 
 def _cpu(pattern: Pattern, samples: Sequence[Sample]) -> str:
     if not samples:
         return "-"
-    mounts = median(one.mounts_cpu_s for one in samples) / pattern.amount
-    servers = median(one.servers_cpu_s for one in samples) / pattern.amount
+    mounts = median(sample.mounts_cpu_s for sample in samples) / pattern.amount
+    servers = median(sample.servers_cpu_s for sample in samples) / pattern.amount
     if pattern.counts_files:
         return f"{mounts * 1e6:,.0f} + {servers * 1e6:,.0f} µs"
     return f"{mounts * 1e3:.2f} + {servers * 1e3:.2f} s/GB"
 
 
 def draw(text: str, file: Path) -> None:
-    """Draw the ratios that count in a table."""
+    """Draw a chart of the table's bold ratios, which are the ones in its geometric mean."""
     from bench import charts  # matplotlib is slow to import
 
     ratios = {row: float(ratio) for row, ratio in re.findall(r"^\| (.+?) \|.* \*\*([\d.]+)\*\*", text, re.MULTILINE)}

@@ -30,9 +30,9 @@ from bench.systems import Setup, with_juicefs
 
 class _Defaults(NamedTuple):
     mounts: tuple[int, ...]
-    ranks: int  # of each mount
+    ranks: int  # per mount
     steps: int
-    shard_bytes: int  # too many to be stored in the metadata
+    shard_bytes: int  # large enough not to be stored inline
 
 
 TABLE: Final = "job"
@@ -69,13 +69,13 @@ def _job(options: argparse.Namespace, system: str, mounts: int) -> Job:
 
 
 def _schedule(options: argparse.Namespace, system: str) -> list[tuple[str, int]]:
-    """List the chosen phases and those that they need, each with its step."""
+    """Return the selected phases and their prerequisites, as (phase, step) pairs in running order."""
     chosen = {needed for phase in options.parts for needed in (phase, *_NEEDS.get(phase, ()))}
     if system == JUICEFS:  # it has only one server
         chosen.discard("failover")
     steps = options.steps or _SYSTEMS[system].steps
-    whole = [("start", 0), *((phase, step) for step in range(steps) for phase in PHASES[1:-1]), ("failover", steps)]
-    return [(phase, step) for phase, step in whole if phase in chosen]
+    full_schedule = [("start", 0), *((phase, step) for step in range(steps) for phase in PHASES[1:-1]), ("failover", steps)]
+    return [(phase, step) for phase, step in full_schedule if phase in chosen]
 
 
 def _start(stack: ExitStack, options: argparse.Namespace, setup: Setup, system: str, job: Job) -> RunningJob:
@@ -147,7 +147,7 @@ def compare(options: argparse.Namespace) -> None:
     setup = with_juicefs(options.home, options.juicefs) if JUICEFS in options.systems else Setup(options.home)
     if set(options.systems) != {SIMULATED}:
         options.minio = find_minio(Settings(options.home, minio=options.minio))
-    conditions = _conditions(options, setup)  # it fails now if a program is missing
+    conditions = _conditions(options, setup)  # fail early if a program is missing
     runs = [(mounts, system) for system in options.systems for mounts in options.mounts or _SYSTEMS[system].mounts]
     results = []
     for mounts, system in sorted(runs, key=lambda run: run[0]):  # the systems take turns

@@ -1,4 +1,4 @@
-"""Counts what the clients in one process send and receive. The servers' metrics would not do, because they are samples.
+"""Counts what the clients in one process send and receive. The servers' metrics are sampled, and so not exact enough.
 
 `python -m bench.job.counters mount ... MOUNTPOINT` is `keelfs mount` with these counters.
 """
@@ -20,7 +20,7 @@ from keelfs.client.session.receiver import FrameReceiver
 from keelfs.client.session.session import Session
 from keelfs.protos import meta_pb2 as pb
 
-#: The prefixes of the counters' names. The kind follows; for a lost stream, something that identifies the mount.
+#: Prefixes of counter names. Each is followed by the message's kind or, for a lost stream, by an ID of the mount.
 REQUEST: Final = "request "
 NOTIFICATION: Final = "notification "
 LOST_STREAM: Final = "lost "
@@ -33,7 +33,7 @@ def _address(pid: int) -> str:
 
 
 def install() -> None:
-    """Start to count, and to answer `read`."""
+    """Patch the client to count its messages, and start a thread that serves the counters to `read`."""
     counts: Counter[str] = Counter()
     submit, serve, make_events = Session.submit, FrameReceiver.serve, SessionEvents.__init__
 

@@ -1,4 +1,4 @@
-"""One rank on a real mount: `python -m bench.job.real_rank MOUNT RANK JOB...`. It runs the phase on each line of its input."""
+"""One rank on a real mount: `python -m bench.job.real_rank MOUNT RANK JOB...`. Each input line names a phase to run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from bench.job.workload import Job, Rank
 
 
 class RealCalls:
-    """Implements SystemCalls. They may block, because the process has only one rank."""
+    """Implements SystemCalls with real system calls. Blocking is harmless, because the process has only one rank."""
 
     def __init__(self, mount: str) -> None:
         self._mount = mount

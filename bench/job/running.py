@@ -34,7 +34,7 @@ class Sample(NamedTuple):
     """One run of a phase. CPU times and counts are totals."""
 
     seconds: float
-    unfinished: int  # ranks, at the time limit
+    unfinished: int  # ranks that were still running at the time limit
     slowest: tuple[float, str]
     servers_cpu_s: float
     mounts_cpu_s: float
@@ -52,7 +52,7 @@ class _OnlyServers(KeelFS3):
 
 
 class RunningJob:
-    """A system and the processes of the ranks, until `stack` closes. Raises BenchError, ClientError."""
+    """Runs a system and the ranks' processes until `stack` is closed. Raises BenchError, ClientError."""
 
     def __init__(self, stack: ExitStack, name: str, setup: Setup, job: Job, mount_options: Sequence[str]) -> None:
         self._stack, self._setup, self._job = stack, setup, job
@@ -122,7 +122,8 @@ class RunningJob:
             seconds=time.monotonic() - began_s,
             unfinished=self._job.ranks - len(outcomes),
             slowest=max(((outcome.slowest_s, outcome.slowest_call) for outcome in outcomes), default=(0.0, "")),
-            servers_cpu_s=cpu_s(self.system.server_pids) - servers_s,  # a killed one keeps its clock until it is reaped
+            # A killed server's clock is readable until it is reaped.
+            servers_cpu_s=cpu_s(self.system.server_pids) - servers_s,
             mounts_cpu_s=cpu_s(self.mount_pids) - mounts_s,
             changes=sum(outcome.changes for outcome in outcomes),
             counts=self._counts() - counts,

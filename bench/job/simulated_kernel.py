@@ -48,7 +48,7 @@ class SimulatedKernel:
         self._directory_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._name_locks: defaultdict[tuple[int, bytes], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._page_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._pages: dict[int, bytes] = {}  # by inode. They need no invalidation, because the job never overwrites data
+        self._pages: dict[int, bytes] = {}  # by inode; never invalidated, because the job never overwrites data
         self._known_names: set[tuple[int, bytes]] = set()
         self._open_inodes: dict[int, int] = {}  # by handle
         files.attach_kernel(_NoCache())
@@ -62,7 +62,7 @@ class SimulatedKernel:
             await self._call(self._files.names.mkdir, parent, name, 0o755, _UMASK, CALLER.get())
 
     async def stat(self, path: str) -> None:
-        await self._again_if_stale(self._resolve, path)
+        await self._retry_if_stale(self._resolve, path)
 
     async def listdir(self, path: str) -> list[str]:
         ino, listings = await self._resolve(path), self._files.listings
@@ -85,9 +85,9 @@ class SimulatedKernel:
         return int(opened.fh)
 
     async def open(self, path: str) -> int:
-        return await self._again_if_stale(self._open, path)
+        return await self._retry_if_stale(self._open, path)
 
-    async def _again_if_stale(self, call: Callable[[str], Awaitable[int]], path: str) -> int:
+    async def _retry_if_stale(self, call: Callable[[str], Awaitable[int]], path: str) -> int:
         """Repeat a call once, as Linux does, if another mount has replaced the file after its lookup."""
         try:
             return await call(path)
@@ -154,16 +154,20 @@ class SimulatedKernel:
         return ino
 
     async def _walk(self, path: str) -> tuple[int, bytes]:
-        """Return the directory of a path, and its last name."""
+        """Return the inode of a path's parent directory, and the path's last component."""
         await self._clock.turn()  # or thousands of ranks would keep the loop from renewing the leases
         *directories, last = path.encode().split(b"/")
-        await self._getattr(ino := self._files.root)
+        ino = self._files.root
+        await self._getattr(ino)
         for name in directories:
-            await self._getattr(ino := await self._child(ino, name))
+            ino = await self._child(ino, name)
+            await self._getattr(ino)
         return ino, last
 
     async def _child(self, parent: int, name: bytes) -> int:
-        """Look up a name that must exist. A new one waits for changes of the directory, and for other lookups of itself."""
+        """Look up a name that must exist. Its first lookup waits for changes to the directory and for concurrent
+        lookups of it.
+        """
         if (parent, name) in self._known_names:
             ino = await self._lookup(parent, name)
         else:

@@ -1,7 +1,7 @@
 """Many mounts and their ranks in one process: `python -m bench.job.simulated_mounts URL FIRST STRIDE JOB...`.
 
-Each mount is the real client with its caches, leases, data path and reports. Only the kernel is simulated. All ranks run the
-phase on each line of the input.
+Each mount is the real client with its caches, leases, data path and reports. Only the kernel is simulated. Each input line
+names a phase, which all ranks run.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.objects.durations import StoreMeter
 
-_STARTING: Final = 16  # mounts at a time
-_FIRST_PID: Final = 1 << 22  # no real process has it
+_STARTING: Final = 16  # mounts that start concurrently
+_FIRST_PID: Final = 1 << 22  # above all real PIDs
 _MOUNTPOINT: Final = "/mnt/data"
 
 
@@ -54,7 +54,10 @@ async def _start_client(config: assembly.ClientConfig, name: str, clock: SharedT
 
 
 async def _serve(url: VolumeUrl, first: int, stride: int, *sizes: int) -> None:
-    job, clock, stack, starting = Job(*sizes), SharedTime(), AsyncExitStack(), asyncio.Semaphore(_STARTING)
+    job = Job(*sizes)
+    clock = SharedTime()
+    stack = AsyncExitStack()
+    starting = asyncio.Semaphore(_STARTING)
     access = settings().access(url.addresses)
     config = assembly.ClientConfig(url=url, cache=CacheSettings((), 0), access=access, node=settings().prefer_node)
     ranks: list[Rank] = []
@@ -68,7 +71,7 @@ async def _serve(url: VolumeUrl, first: int, stride: int, *sizes: int) -> None:
         CALLER.set(Caller(0, 0, pid))
         print(await rank.run(phase, step), flush=True)
 
-    gc.disable()  # a collection would stop all mounts for long enough to end their leases
+    gc.disable()  # a collection would pause all mounts until their leases expire
     await asyncio.gather(*map(mount, range(first, job.mounts, stride)))
     lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)

@@ -14,7 +14,7 @@ from bench.job.workload import PHASES, Job
 
 _TITLES: Final = {KEELFS: "KeelFS", JUICEFS: "JuiceFS", SIMULATED: "KeelFS, simulated"}
 _COLUMNS: Final = ("time", "slowest call", "CPU per rank", "requests per rank", "invalidations per change", "disconnected")
-_RARE: Final = 0.05  # requests per rank, below which a kind is not named
+_RARE: Final = 0.05  # kinds with fewer requests per rank are not listed
 
 
 class Result(NamedTuple):

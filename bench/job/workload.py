@@ -37,10 +37,10 @@ class SystemCalls(Protocol):
 
 
 class Job(NamedTuple):
-    """The size of a job. Rank R runs on mount R modulo `mounts`, so the next rank is on another one."""
+    """The size of a job. Rank R runs on mount R modulo `mounts`, so consecutive ranks are on different mounts."""
 
     mounts: int
-    ranks: int  # of all mounts
+    ranks: int  # across all mounts
     shard_bytes: int
 
 

@@ -39,18 +39,18 @@ def parsed() -> argparse.Namespace:
 
 def compare(options: argparse.Namespace) -> None:
     settings = Settings(**{name: getattr(options, name) for name in Settings.__dataclass_fields__})
-    found: dict[str, list[figures.Figure]] = {}
+    results: dict[str, list[figures.Figure]] = {}
     try:
         with running(settings) as site:
             print(conditions := f"{site.conditions()}. Origins: {options.origins}.", end="\n\n", flush=True)
             for part in dict.fromkeys(options.parts):
                 print(f"== {part}", file=sys.stderr)
                 with site.scope():
-                    found[part] = list(PARTS[part](site))
+                    results[part] = list(PARTS[part](site))
                 if options.record:  # at once, so that an interrupt loses no finished part
-                    record.add({part: found[part]}, conditions)
+                    record.add({part: results[part]}, conditions)
     finally:
-        print(figures.table(figure for own in found.values() for figure in own))
+        print(figures.table(figure for part_figures in results.values() for figure in part_figures))
 
 
 if __name__ == "__main__":

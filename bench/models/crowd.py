@@ -16,15 +16,15 @@ ALONE: Final = "without a group"
 _MODEL_MIB: Final = 256
 _LOAD_MIB: Final = 64
 _RECORDS_MIB: Final = 512
-_READS: Final = 100  # of each reader
-#: A mount fetches at least this much. No two random reads share such a segment, so the mount's memory never answers.
+_READS: Final = 100  # per reader
+#: A mount fetches at least this much. No two random reads share such a segment, so none is served from memory.
 _SEGMENT_BYTES: Final = 64 << 10
 #: "Each byte once", with room for the headers of objects, HTTP and TCP.
 _ONCE: Final = 1.02
 
 
 def members(site: Site) -> list[Path]:
-    """A mount on each host, all in a new group."""
+    """Mount on each host, with all mounts in one new cache group."""
     mounts = site.mount(site.hosts, f"--cache-group={site.fresh('group').name}")
     for mount in mounts:
         site.await_log(mount, f"members={len(mounts)}")
@@ -32,7 +32,7 @@ def members(site: Site) -> list[Path]:
 
 
 def _warm_group(site: Site, mount: Path, name: str) -> None:
-    """Afterwards each block is in the cache of the member that owns it, and in no other."""
+    """Warm up a file, so that each block is cached only by the member that owns it."""
     site.keelfs(site.hosts[0], "warmup", "--group", mount / name)
 
 
@@ -45,24 +45,24 @@ def bandwidth(site: Site) -> Iterator[Figure]:
             timings.append(site.timed(label, [partial(jobs.read_model, mount / name, size) for mount in start()]))
     alone, shared = timings
     total = size * len(site.hosts)
-    what = f"{len(site.hosts)} mounts read {size >> 20} MiB each, all caches empty"
-    yield Figure(what, "MB/s", mb_per_s(total, shared.seconds), mb_per_s(total, alone.seconds), ALONE, 2.8)
+    title = f"{len(site.hosts)} mounts read {size >> 20} MiB each, all caches empty"
+    yield Figure(title, "MB/s", mb_per_s(total, shared.seconds), mb_per_s(total, alone.seconds), ALONE, 2.8)
     yield Figure("the store sent, with the group", "MB", shared.store_bytes / 1e6, size / 1e6, "the model", _ONCE)
     yield Figure(f"the store sent, {ALONE}", "MB", alone.store_bytes / 1e6, size / 1e6, "the model")
 
 
 def random_reads(site: Site) -> Iterator[Figure]:
     size, name, count = site.settings.size(_RECORDS_MIB), "records.dat", len(site.hosts)
-    jobs.write_file(site.source / name, size)  # of a model, a mount would prefetch everything
+    jobs.write_file(site.source / name, size)  # not a model file, which a mount would prefetch entirely
     segments = range(0, size, _SEGMENT_BYTES)
     reads = min(_READS, len(segments) // (2 * count))
     rng = random.Random(0)
-    offsets = [at + rng.randrange(0, _SEGMENT_BYTES, jobs.PAGE_BYTES) for at in rng.sample(segments, (count + 2) * reads)]
+    offsets = [start + rng.randrange(0, _SEGMENT_BYTES, jobs.PAGE_BYTES) for start in rng.sample(segments, (count + 2) * reads)]
 
     def latencies_ms(label: str, mounts: list[Path]) -> tuple[float, float]:
-        one = site.timed(f"{label}, one reader", [partial(jobs.read_pages, mounts[-1] / name, offsets[count * reads :])])
-        work = [partial(jobs.read_pages, mount / name, offsets[at * reads :][:reads]) for at, mount in enumerate(mounts)]
-        return one.mean_s / (2 * reads) * 1e3, site.timed(f"{label}, all readers", work).mean_s / reads * 1e3
+        single = site.timed(f"{label}, one reader", [partial(jobs.read_pages, mounts[-1] / name, offsets[count * reads :])])
+        work = [partial(jobs.read_pages, mount / name, offsets[index * reads :][:reads]) for index, mount in enumerate(mounts)]
+        return single.mean_s / (2 * reads) * 1e3, site.timed(f"{label}, all readers", work).mean_s / reads * 1e3
 
     with site.scope():
         alone = latencies_ms(ALONE, site.mount(site.hosts))
@@ -75,7 +75,10 @@ def random_reads(site: Site) -> Iterator[Figure]:
 
 
 def load(site: Site) -> Iterator[Figure]:
-    """Each mount has only its share of this machine's CPUs, so the link is slowed by the same factor."""
+    """Measure loading a model on all hosts, from a warm group and from the store.
+
+    The N mounts share this machine's CPUs, so the link is also slowed to 1/N of its rate.
+    """
     size, name, count = site.settings.size(_LOAD_MIB), "loaded.safetensors", len(site.hosts)
     jobs.write_model(site.source / name, size)
     loader, full_mbit = jobs.model_loader(), site.settings.link_mbit
@@ -92,17 +95,19 @@ def load(site: Site) -> Iterator[Figure]:
         mounts = members(site)
         _warm_group(site, mounts[0], name)
         shared_s = load_s("warm group", mounts, full_mbit / count)
-    what = f"{count} mounts load {size >> 20} MiB each by mmap from a warm group"
-    yield Figure(what, "s", shared_s, alone_s, f"from the store at {full_mbit / count:g} Mbit/s", 400 / 15)
+    title = f"{count} mounts load {size >> 20} MiB each by mmap from a warm group"
+    yield Figure(title, "s", shared_s, alone_s, f"from the store at {full_mbit / count:g} Mbit/s", 400 / 15)
     yield Figure("the same, scaled to a large model", "s", 400 * shared_s / alone_s, 400, "from the store")
     least_s = count * size * 8 / (full_mbit * 1e6)
     yield Figure("the same, against the full link", "s", shared_s, least_s, f"computed for {full_mbit:g} Mbit/s")
 
 
 def handover(site: Site) -> Iterator[Figure]:
-    """Each member writes a shard of a checkpoint, and then reads its neighbour's."""
+    """Each member writes a shard of a checkpoint, and then reads its neighbor's."""
     size, mounts = site.settings.size(_LOAD_MIB), members(site)
-    site.timed("write", [partial(jobs.write_model, mount / f"handed{at}", size) for at, mount in enumerate(mounts)])
-    read = site.timed("read", [partial(jobs.read_model, mounts[at - 1] / f"handed{at}", size) for at in range(len(mounts))])
-    what = "the store sent, when other members read a new checkpoint"
-    yield Figure(what, "MB", read.store_bytes / 1e6, size * len(mounts) / 1e6, "the checkpoint", _ONCE - 1)
+    site.timed("write", [partial(jobs.write_model, mount / f"handed{index}", size) for index, mount in enumerate(mounts)])
+    read = site.timed(
+        "read", [partial(jobs.read_model, mounts[index - 1] / f"handed{index}", size) for index in range(len(mounts))]
+    )
+    title = "the store sent, when other members read a new checkpoint"
+    yield Figure(title, "MB", read.store_bytes / 1e6, size * len(mounts) / 1e6, "the checkpoint", _ONCE - 1)

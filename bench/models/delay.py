@@ -30,7 +30,7 @@ _TICK_S: Final = 0.0005
 
 
 def serve(queue: socket.socket, delay_s: float) -> None:
-    waiting: deque[tuple[float, int]] = deque()  # when it is due, the packet's number
+    waiting: deque[tuple[float, int]] = deque()  # (release time, packet number)
     while True:
         select.select([queue], [], [], max(0.0, waiting[0][0] - time.monotonic()) if waiting else None)
         now = time.monotonic()
@@ -46,7 +46,7 @@ def serve(queue: socket.socket, delay_s: float) -> None:
 
 
 def main(delay_s: float) -> None:
-    with contextlib.suppress(PermissionError):  # a busy machine should not make the link longer
+    with contextlib.suppress(PermissionError):  # real-time priority, so that a busy machine adds no delay
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     queue = open_queue()
     queue.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)

@@ -1,4 +1,7 @@
-"""A figure is a measurement beside its baseline from the same run. A goal judges their ratio, or a measurement without one."""
+"""A figure is a measurement and its baseline from the same run.
+
+A goal applies to their ratio, or to the measurement itself if there is no baseline.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +49,14 @@ def mb_per_s(size: int, seconds: float) -> float:
 
 
 def table(figures: Iterable[Figure]) -> str:
-    """In Markdown."""
+    """Format figures as a Markdown table."""
     lines = ["| figure | measured | against | ratio | goal | reached |", "|---|---|---|---|---|---|"]
-    for one in figures:
-        reached = "" if one.goal is None else "**no**" if one.missed else "yes"
-        compared = " | " if one.baseline is None else f"{number(one.baseline)} {one.unit}, {one.against} | {number(one.ratio)}"
-        lines.append(f"| {one.what} | {number(one.value)} {one.unit} | {compared} | {one.wanted} | {reached} |")
+    for figure in figures:
+        reached = "" if figure.goal is None else "**no**" if figure.missed else "yes"
+        compared = (
+            " | "
+            if figure.baseline is None
+            else f"{number(figure.baseline)} {figure.unit}, {figure.against} | {number(figure.ratio)}"
+        )
+        lines.append(f"| {figure.what} | {number(figure.value)} {figure.unit} | {compared} | {figure.wanted} | {reached} |")
     return "\n".join(lines)

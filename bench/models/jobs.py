@@ -1,4 +1,4 @@
-"""What programs do with files, each in a process of its own. Readers check a sample of every read."""
+"""File workloads, each run in a separate process. Readers verify a sample of every read."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ PAGE_BYTES: Final = 4096
 _HEADER_BYTES: Final = 64 << 10  # of a model
 _TENSOR_BYTES: Final = 8 * MIB
 _WRITE_BYTES: Final = 4 * MIB
-#: Files repeat random bytes with this period. It exceeds a block, so blocks differ and do not shrink.
+#: Files repeat random bytes with this period. It exceeds a block, so blocks differ and are incompressible.
 _PERIOD: Final = 5 * MIB + PAGE_BYTES
 _PATTERN: Final = memoryview(random.Random(0).randbytes(_PERIOD) * 2)
 
 
 def contents(offset: int, length: int) -> memoryview:
-    """At most _PERIOD bytes."""
+    """Return the expected bytes of a file at `offset`. `length` must not exceed _PERIOD."""
     return _PATTERN[offset % _PERIOD :][:length]
 
 
@@ -46,7 +46,7 @@ def _tensors(size: int) -> dict[str, tuple[int, int]]:
 
 
 def write_model(path: Path, size: int) -> None:
-    """A safetensors file of `size` bytes, a multiple of MIB, with fsync."""
+    """Write and fsync a safetensors file. `size` is in bytes, and must be a multiple of MIB."""
     index = {
         name: {"dtype": "F16", "shape": [(end - start) // 2], "data_offsets": [start, end]}
         for name, (start, end) in _tensors(size).items()
@@ -63,7 +63,7 @@ def write_file(path: Path, size: int, header: bytes = b"") -> None:
 
 
 def read_model(path: Path, size: int) -> None:
-    """From the start to the end, 1 MiB at a time."""
+    """Read a file sequentially, 1 MiB at a time."""
     buffer = bytearray(MIB)
     with open(path, "rb", buffering=0) as file:
         for end in range(MIB, size + 1, MIB):
@@ -73,7 +73,7 @@ def read_model(path: Path, size: int) -> None:
 
 
 def read_in_turns(paths: Sequence[Path], size: int) -> None:
-    """All files from the start to the end, 1 MiB of each in turn, as a data loader mixes its shards."""
+    """Read files sequentially and round-robin, 1 MiB at a time, as a data loader interleaves its shards."""
     with contextlib.ExitStack() as stack:
         files = {path: stack.enter_context(open(path, "rb", buffering=0)) for path in paths}
         for end in range(MIB, size + 1, MIB):
@@ -104,21 +104,24 @@ def read_pages(path: Path, offsets: Iterable[int]) -> None:
 
 
 def drop_pages(path: Path) -> None:
-    """The kernel forgets this file's pages. A mount's own caches stay: O_DIRECT keeps the call from a passthrough copy."""
+    """Evict a file from the kernel's page cache, but not from the mount's own caches.
+
+    O_DIRECT bypasses passthrough, so the pages of a backing file are not evicted.
+    """
     with open(os.open(path, os.O_RDONLY | os.O_DIRECT), "rb", buffering=0) as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def together(jobs: Sequence[Job]) -> list[tuple[float, float]]:
-    """Start all at the same moment. Returns when each began and ended, by the monotonic clock. Raises BenchError."""
+    """Start all jobs simultaneously, one process each. Return each job's monotonic start and end time. Raises BenchError."""
     context = multiprocessing.get_context("fork")
     barrier = context.Barrier(len(jobs))
 
-    def work(job: Job, answer: Connection) -> None:
+    def work(job: Job, result_pipe: Connection) -> None:
         barrier.wait()
         began = time.monotonic()
         job()
-        answer.send_bytes(struct.pack("dd", began, time.monotonic()))
+        result_pipe.send_bytes(struct.pack("dd", began, time.monotonic()))
 
     pipes = [context.Pipe(duplex=False) for _ in jobs]
     children = [context.Process(target=work, args=(job, pipe[1])) for job, pipe in zip(jobs, pipes, strict=True)]

@@ -13,9 +13,11 @@ from bench.programs import run
 from bench.systems import with_juicefs
 
 
-def start_juicefs(site: Site, *more: str) -> tuple[str, Callable[..., list[Path]]]:
-    """Start Redis and format a volume. Returns the system's name, and a function that mounts it as `Site.mount` does,
-    with `more` options."""
+def start_juicefs(site: Site, *extra_options: str) -> tuple[str, Callable[..., list[Path]]]:
+    """Start Redis and format a volume. Return the system's name, and a function that mounts it like `Site.mount`.
+
+    `extra_options` are passed to every mount.
+    """
     setup = with_juicefs(site.settings.home, site.settings.juicefs)
     redis = ["redis-server", "--protected-mode", "no", "--dir", str(site.home), "--save", "", "--appendonly", "yes"]
     site.await_port(META, 6379, site.start("metadata", META, redis))
@@ -24,12 +26,14 @@ def start_juicefs(site: Site, *more: str) -> tuple[str, Callable[..., list[Path]
     run([*site.lab.prefix(STORE), setup.juicefs, "format", *store, meta, "bench"])
     quiet = ["--no-usage-report", "--no-syslog", *(["--backup-meta", "0"] if setup.trash_days else [])]
 
-    def mount(hosts: Sequence[str], cache: Path | None = None, *last: str) -> list[Path]:
-        options = [*quiet, "--cache-size", str(CACHE_MIB), "--free-space-ratio", "0.01", *more, *last]
-        places = site.mount_with(hosts, lambda own: [setup.juicefs, "mount", *options, "--cache-dir", str(own), meta], cache)
-        for pid in with_descendants(site.pids("mounts")[-1]):  # as root, it raises its own priority
+    def mount(hosts: Sequence[str], cache: Path | None = None, *overrides: str) -> list[Path]:
+        options = [*quiet, "--cache-size", str(CACHE_MIB), "--free-space-ratio", "0.01", *extra_options, *overrides]
+        mountpoints = site.mount_with(
+            hosts, lambda cache_dir: [setup.juicefs, "mount", *options, "--cache-dir", str(cache_dir), meta], cache
+        )
+        for pid in with_descendants(site.pids("mounts")[-1]):  # as root, JuiceFS raises its own priority; undo that
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 os.setpriority(os.PRIO_PROCESS, int(thread.name), os.getpriority(os.PRIO_PROCESS, 0))
-        return places
+        return mountpoints
 
     return f"JuiceFS {setup.version}", mount

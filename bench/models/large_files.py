@@ -31,14 +31,17 @@ def _readers() -> dict[str, Callable[[Path, int], None]]:
 
 
 def _warm_rates(site: Site, read: Callable[[Path, int], None], size: int, files: Mapping[str, Path]) -> dict[str, float]:
-    """The median MB/s of each file, in turns. A mount must serve from its cache, not from the pages of a past round."""
+    """Read the files alternately, and return the median MB/s of each.
+
+    A mount's pages are evicted before each read, so that it serves from its own cache.
+    """
     times_s = defaultdict(list)
     for _ in range(_WARM_ROUNDS):
         for name, path in files.items():
             if path.parent.is_mount():
                 jobs.drop_pages(path)
             times_s[name].append(site.timed(name, [partial(read, path, size)]).seconds)
-    return {name: mb_per_s(size, statistics.median(own)) for name, own in times_s.items()}
+    return {name: mb_per_s(size, statistics.median(rounds_s)) for name, rounds_s in times_s.items()}
 
 
 def warm(site: Site) -> Iterator[Figure]:
@@ -48,9 +51,9 @@ def warm(site: Site) -> Iterator[Figure]:
     for path in (site.source / name, local):
         jobs.write_model(path, size)
     site.keelfs(STORE, "warmup", mount / name)
-    for how, read in _readers().items():
+    for method, read in _readers().items():
         rates = _warm_rates(site, read, size, {"keelfs": mount / name, "local": local})
-        yield Figure(f"warm {how}, {size >> 20} MiB", "MB/s", rates["keelfs"], rates["local"], "a local file", 0.9)
+        yield Figure(f"warm {method}, {size >> 20} MiB", "MB/s", rates["keelfs"], rates["local"], "a local file", 0.9)
     local.unlink()
 
 
@@ -58,30 +61,33 @@ def cold(site: Site) -> Iterator[Figure]:
     size, name, host = site.settings.size(_COLD_MIB), "cold.safetensors", site.hosts[0]
     jobs.write_model(site.source / name, size)
     link = site.link.bytes_per_s(host, upload=False) / 1e6
-    for how, read in _readers().items():
+    for method, read in _readers().items():
         with site.scope():
             (mount,) = site.mount([host])
-            timing = site.timed(how, [partial(read, mount / name, size)])
-        yield Figure(f"cold {how}, {size >> 20} MiB", "MB/s", mb_per_s(size, timing.seconds), link, _LINK, 0.9)
+            timing = site.timed(method, [partial(read, mount / name, size)])
+        yield Figure(f"cold {method}, {size >> 20} MiB", "MB/s", mb_per_s(size, timing.seconds), link, _LINK, 0.9)
 
 
 def checkpoint(site: Site) -> Iterator[Figure]:
     size, host = site.settings.size(_SHARD_MIB), site.hosts[0]
     link = site.link.bytes_per_s(host, upload=True) / 1e6
     (mount,) = site.mount([host])
-    timing = site.timed("write", [partial(jobs.write_model, mount / f"shard{at}", size) for at in range(_WRITERS)])
-    what = f"{_WRITERS} processes write {size >> 20} MiB each, with fsync"
-    yield Figure(what, "MB/s", mb_per_s(_WRITERS * size, timing.seconds), link, _LINK, 0.9)
+    timing = site.timed("write", [partial(jobs.write_model, mount / f"shard{index}", size) for index in range(_WRITERS)])
+    title = f"{_WRITERS} processes write {size >> 20} MiB each, with fsync"
+    yield Figure(title, "MB/s", mb_per_s(_WRITERS * size, timing.seconds), link, _LINK, 0.9)
 
 
 def encrypted(site: Site) -> Iterator[Figure]:
-    """Behind the link both volumes wait for it. So they are also compared on the store's host, where the CPUs are the limit."""
+    """Compare an encrypted volume with a plain one.
+
+    Over the link, both are limited by its rate. So they are also compared on the store's host, where the CPUs are the limit.
+    """
     size, key = site.settings.size(_ENCODED_MIB), site.fresh("key")
     site.keelfs(STORE, "volume", "key", "create", key)
     volumes = {"encrypted": [f"--key-file={key}"], "plain": []}
     for volume, options in volumes.items():
         site.format(volume, *options)
-    for where, host, rounds in (("without the link", STORE, _ENCODED_ROUNDS), ("over the link", site.hosts[0], 1)):
+    for route, host, rounds in (("without the link", STORE, _ENCODED_ROUNDS), ("over the link", site.hosts[0], 1)):
         times_s = defaultdict(list)
         with site.scope():
             mounts = {volume: site.mount([host, host], *options, volume=volume) for volume, options in volumes.items()}
@@ -94,11 +100,11 @@ def encrypted(site: Site) -> Iterator[Figure]:
                 if host == STORE:
                     steps[_CACHED] = partial(_read_again, reader / name)
                 for step, job in steps.items():
-                    times_s[step, volume].append(site.timed(f"{volume} {step} {where}", [partial(job, size)]).seconds)
+                    times_s[step, volume].append(site.timed(f"{volume} {step} {route}", [partial(job, size)]).seconds)
         for step in steps:
-            own, plain = (mb_per_s(size, statistics.median(times_s[step, volume])) for volume in volumes)
-            what = f"encrypted {step}, {size >> 20} MiB{'' if step == _CACHED else f', {where}'}"
-            yield Figure(what, "MB/s", own, plain, "plain", 0.8)
+            encrypted_rate, plain_rate = (mb_per_s(size, statistics.median(times_s[step, volume])) for volume in volumes)
+            title = f"encrypted {step}, {size >> 20} MiB{'' if step == _CACHED else f', {route}'}"
+            yield Figure(title, "MB/s", encrypted_rate, plain_rate, "plain", 0.8)
 
 
 def _read_again(path: Path, size: int) -> None:

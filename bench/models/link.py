@@ -29,14 +29,14 @@ _STEADY_S: Final = 1.0
 
 
 class Link:
-    """DELAY_COMMAND must run on the store's host, or no packet reaches it."""
+    """Shapes and measures the link to the store. DELAY_COMMAND must run on the store's host, or no packet reaches it."""
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
         for host, address in lab.address.items():
             run(["ip", "-n", lab.namespace("hub"), "link", "set", host, "mtu", _MTU])
             self._on(host, "ip", "link", "set", "eth0", "mtu", _MTU)
-            # Linux's default, whatever this machine has chosen.
+            # Use CUBIC, Linux's default congestion control, regardless of this machine's setting.
             self._on(host, "ip", "route", "replace", f"{address.rpartition('.')[0]}.0/24", "dev", "eth0", "congctl", "cubic")
         delayed = ("-i", "eth0", "!", "-s", lab.address[META], "-p", "tcp")
         self._on(STORE, "iptables", "-w", "-A", "INPUT", *delayed, "-j", "NFQUEUE", "--queue-num", str(QUEUE))
@@ -50,7 +50,7 @@ class Link:
         self._on("hub", "tc", "qdisc", "replace", "dev", STORE, *bucket)
 
     def sent_bytes(self) -> int:
-        """All that the store's interface has sent: data, the headers of HTTP and TCP, and retransmissions."""
+        """Return the bytes that the store's interface has sent, including HTTP and TCP headers and retransmissions."""
         line = next(line for line in self._on(STORE, "cat", "/proc/net/dev").splitlines() if "eth0:" in line)
         return int(line.partition(":")[2].split()[8])
 
@@ -66,7 +66,7 @@ class Link:
         return statistics.median(times_s)
 
     def bytes_per_s(self, host: str, *, upload: bool) -> float:
-        """What plain TCP streams carry between the host and the store's, after their slow start."""
+        """Measure the throughput of plain TCP streams between `host` and the store's host, after slow start."""
         received = [0] * _STREAMS
 
         def send(end: socket.socket) -> None:
@@ -107,5 +107,5 @@ class Link:
                 enter(namespace.fileno())
             return socket.socket()
 
-        with ThreadPoolExecutor(1) as elsewhere:  # its thread stays in that network
-            return elsewhere.submit(make).result()
+        with ThreadPoolExecutor(1) as pool:  # a throwaway thread, because it stays in that network namespace
+            return pool.submit(make).result()

@@ -19,18 +19,22 @@ TABLES: Final = {
 }
 
 
-def add(found: Mapping[str, Sequence[Figure]], conditions: str, file: Path = FILE, document: Path | None = None) -> None:
-    """Replace the figures of these parts, and write the tables. `conditions`: a sentence about the run."""
+def add(results: Mapping[str, Sequence[Figure]], conditions: str, file: Path = FILE, document: Path | None = None) -> None:
+    """Replace the recorded figures of these parts, and rewrite the tables. `conditions` is a sentence that
+    describes the run.
+    """
     recorded = json.loads(file.read_text()) if file.exists() else {}
-    recorded |= {part: {"conditions": conditions, "figures": list(map(asdict, own))} for part, own in found.items()}
+    recorded |= {
+        part: {"conditions": conditions, "figures": list(map(asdict, part_figures))} for part, part_figures in results.items()
+    }
     file.write_text(json.dumps(recorded, indent=1) + "\n")
     sections = []
-    for title, wanted in TABLES.items():
-        parts = [part for part in wanted if part in recorded]
-        figures = [Figure(**one) for part in parts for one in recorded[part]["figures"]]
+    for title, table_parts in TABLES.items():
+        parts = [part for part in table_parts if part in recorded]
+        figures = [Figure(**fields) for part in parts for fields in recorded[part]["figures"]]
         runs: dict[str, list[str]] = {}
         for part in parts:
             runs.setdefault(recorded[part]["conditions"], []).append(f"`{part}`")
-        notes = "\n".join(f"- {', '.join(names)}: {said}" for said, names in runs.items())
+        notes = "\n".join(f"- {', '.join(names)}: {description}" for description, names in runs.items())
         sections.append(f"### {title}\n\n{table(figures)}\n\n{notes}")
     record("models", "\n\n".join(sections), document)

@@ -24,14 +24,14 @@ NO_JUICEFS: Final = "none"
 _FILES: Final = 50_000
 FOLDERS: Final = 48
 _PROCESSES: Final = 8
-#: JuiceFS fetches each file by itself, so its cold rate is steady. All files would take three minutes.
+#: JuiceFS fetches each file separately, so its cold rate is steady. All files would take three minutes.
 _JUICEFS_COLD_FILES: Final = 5000
 _FILLERS: Final = 48
 _EPOCHS: Final = {"cold": 5, "second epoch": 3}  # and their goals
 
 
 def _sample(root: Path, number: int) -> tuple[str, bytes]:
-    """Its path and contents: 8 to 24 KiB."""
+    """Return the path and contents of a sample, which has 8 to 24 KiB."""
     return f"{root}/class{number % FOLDERS}/{number}.jpg", jobs.contents(number * 97, 8192 + number * 7919 % 16384).tobytes()
 
 
@@ -56,17 +56,20 @@ def read(root: Path, numbers: Iterable[int]) -> None:
 
 
 def _epochs(site: Site, system: str, mount: Callable[[Sequence[str]], list[Path]], count: int, timed: int) -> list[float]:
-    """Files per second in each epoch. Only the first `timed` files of the cold one count; many more readers fetch the rest."""
+    """Return the files per second in the cold and the second epoch.
+
+    Only the first `timed` files of the cold epoch are measured. Many more readers then fetch the rest, to save time.
+    """
     with site.scope():
         (root,) = mount([STORE])
         site.timed(
-            f"{system}, write", [partial(write, root, range(at, FOLDERS, _PROCESSES), count) for at in range(_PROCESSES)]
+            f"{system}, write", [partial(write, root, range(rank, FOLDERS, _PROCESSES), count) for rank in range(_PROCESSES)]
         )
     with site.scope():
         (root,) = mount(site.hosts[:1])
 
         def rate(label: str, numbers: list[int], readers: int = _PROCESSES) -> float:
-            work = [partial(read, root, numbers[at::readers]) for at in range(readers)]
+            work = [partial(read, root, numbers[rank::readers]) for rank in range(readers)]
             return len(numbers) / site.timed(f"{system}, {label}", work).seconds
 
         first, second = (random.Random(epoch).sample(range(count), count) for epoch in _EPOCHS)
@@ -83,6 +86,8 @@ def measure(site: Site) -> Iterator[Figure]:
         yield Figure(f"{count:,} small files, second epoch", "files/s", rates[1], rates[0], "cold")
         return
     system, mount = start_juicefs(site)
-    others = _epochs(site, system, mount, count, min(count, _JUICEFS_COLD_FILES))
-    for (epoch, goal), own, other in zip(_EPOCHS.items(), rates, others, strict=True):
-        yield Figure(f"{count:,} small files, {_PROCESSES} readers, {epoch}", "files/s", own, other, system, goal)
+    juicefs_rates = _epochs(site, system, mount, count, min(count, _JUICEFS_COLD_FILES))
+    for (epoch, goal), keelfs_rate, juicefs_rate in zip(_EPOCHS.items(), rates, juicefs_rates, strict=True):
+        yield Figure(
+            f"{count:,} small files, {_PROCESSES} readers, {epoch}", "files/s", keelfs_rate, juicefs_rate, system, goal
+        )

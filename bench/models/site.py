@@ -44,13 +44,13 @@ class Settings:
     home: Path  # for programs that are fetched, and a directory for each run
     mounts: int = 8
     link_mbit: float = 1000
-    scale: float = 1.0  # of sizes and counts
+    scale: float = 1.0  # a factor for sizes and counts
     minio: str = ""
     juicefs: str = ""
     mount_options: Sequence[str] = ()  # of every KeelFS mount
 
     def size(self, mib: int) -> int:
-        """Bytes of a file that has `mib` MiB at full scale: whole blocks of 4 MiB."""
+        """Scale a file size of `mib` MiB, and return it in bytes, rounded to whole 4 MiB blocks."""
         return max(1, round(mib * self.scale / 4)) * 4 * jobs.MIB
 
 
@@ -61,7 +61,10 @@ class Timing(NamedTuple):
 
 
 class Site:
-    """`hosts`: those for mounts. `source`: a mount of VOLUME on the store's host and without a cache, to prepare files."""
+    """The running store, metadata server and hosts of an experiment.
+
+    `hosts` are the hosts for mounts. `source` is an uncached mount of VOLUME on the store's host, for preparing files.
+    """
 
     def __init__(self, settings: Settings, home: Path, lab: Lab, stack: contextlib.ExitStack) -> None:
         self.settings = settings
@@ -71,7 +74,7 @@ class Site:
         self._stack = stack
         self._roles: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
         self._logs: dict[Path, Path] = {}  # by mountpoint
-        self._made = 0
+        self._path_count = 0
         self.link = Link(lab)
         self.link.limit(settings.link_mbit)
         self._start_servers()
@@ -99,9 +102,9 @@ class Site:
         address, certs = self.lab.address[STORE], self.fresh("minio-certs")
         certs.mkdir()
         if tls:
-            made = make_node(self.home / "certs", certs.name, [address])
-            made.rename(certs / "public.crt")
-            made.with_suffix(".key").rename(certs / "private.key")
+            certificate = make_node(self.home / "certs", certs.name, [address])
+            certificate.rename(certs / "public.crt")
+            certificate.with_suffix(".key").rename(certs / "private.key")
         command = [find_minio(self.settings), "server", "--quiet", f"--certs-dir={certs}", f"--address=:{port}", objects]
         self.await_port(STORE, port, self.start("store", STORE, command))
         return f"{'https' if tls else 'http'}://{address}:{port}", Path(objects)
@@ -121,12 +124,12 @@ class Site:
 
     def fresh(self, name: str) -> Path:
         """A path that was not used before."""
-        self._made += 1
-        return self.home / f"{self._made}-{name}"
+        self._path_count += 1
+        return self.home / f"{self._path_count}-{name}"
 
     @contextlib.contextmanager
     def scope(self) -> Iterator[None]:
-        """Programs and mounts that are started in this block end with it."""
+        """At the end of this block, stop the programs and mounts that were started in it."""
         outer = self._stack
         try:
             with contextlib.ExitStack() as self._stack:
@@ -144,23 +147,25 @@ class Site:
         self.keelfs(STORE, "format", self.url(volume), f"--store=s3://keelfs?endpoint={endpoint or self.endpoint}", *options)
 
     def mount(self, hosts: Sequence[str], *options: str, volume: str = VOLUME, cache: Path | None = None) -> list[Path]:
-        """A mount of KeelFS on each host. Its cache is empty, unless the caller gives it one."""
+        """Mount KeelFS on each host, and return the mountpoints. Each mount gets an empty cache unless `cache` is given."""
         command = [*_KEELFS, "mount", f"--cache-size={CACHE_MIB}MiB", *self.settings.mount_options, *options, self.url(volume)]
-        return self.mount_with(hosts, lambda own: [*command, f"--cache-dir={own}"], cache)
+        return self.mount_with(hosts, lambda cache_dir: [*command, f"--cache-dir={cache_dir}"], cache)
 
     def mount_with(
         self, hosts: Sequence[str], command: Callable[[Path], Sequence[str]], cache: Path | None = None
     ) -> list[Path]:
-        """`command` is given a cache directory, and returns all words but the mountpoint."""
+        """Run a mount command on each host. `command` takes a cache directory, and returns all arguments except the
+        mountpoint.
+        """
         logs = {}
         for host in hosts:
-            place, empty = self.fresh(host), self.fresh("cache")
-            place.mkdir()
-            self._stack.callback(shutil.rmtree, empty, ignore_errors=True)
-            logs[place] = self.start("mounts", host, [*command(cache or empty), str(place)])
-            self._stack.callback(_unmount, place)
-        for place, log in logs.items():
-            wait_until(place.is_mount, "a mount does not start", log)
+            mountpoint, empty_cache = self.fresh(host), self.fresh("cache")
+            mountpoint.mkdir()
+            self._stack.callback(shutil.rmtree, empty_cache, ignore_errors=True)
+            logs[mountpoint] = self.start("mounts", host, [*command(cache or empty_cache), str(mountpoint)])
+            self._stack.callback(_unmount, mountpoint)
+        for mountpoint, log in logs.items():
+            wait_until(mountpoint.is_mount, "a mount does not start", log)
         self._logs |= logs
         return list(logs)
 
@@ -182,26 +187,26 @@ class Site:
         run(["sync", "--file-system", str(self.home)])
         sent, before = self.link.sent_bytes(), self._cpu_s()
         spans = jobs.together(work)
-        used = ", ".join(f"{role} {seconds - before[role]:.2f}" for role, seconds in self._cpu_s().items())
+        usage = ", ".join(f"{role} {seconds - before[role]:.2f}" for role, seconds in self._cpu_s().items())
         timing = Timing(
             seconds=max(end for _, end in spans) - min(began for began, _ in spans),
             mean_s=sum(end - began for began, end in spans) / len(spans),
             store_bytes=self.link.sent_bytes() - sent,
         )
-        print(f"{label}: {timing.seconds:.3f} s, store sent {timing.store_bytes / 1e6:.1f} MB; CPU-s: {used}", file=sys.stderr)
+        print(f"{label}: {timing.seconds:.3f} s, store sent {timing.store_bytes / 1e6:.1f} MB; CPU-s: {usage}", file=sys.stderr)
         return timing
 
     def _cpu_s(self) -> dict[str, float]:
         return {role: cpu_s(self.pids(role)) for role in self._roles} | {"machine": busy_s()}
 
 
-def _unmount(place: Path) -> None:
-    with contextlib.suppress(BenchError):  # it never came up
-        run(["umount", "-l", str(place)])
+def _unmount(mountpoint: Path) -> None:
+    with contextlib.suppress(BenchError):  # the mount may never have started
+        run(["umount", "-l", str(mountpoint)])
 
 
 def find_minio(settings: Settings) -> str:
-    """The given program, or the one in PATH, or that of conda-forge. Raises BenchError."""
+    """Return MinIO's path: from the settings, from PATH, or else installed from conda-forge. Raises BenchError."""
     prefix = settings.home / "minio"
     program = settings.minio or shutil.which("minio") or f"{prefix}/bin/minio"
     if program.startswith(f"{prefix}/") and not os.path.exists(program):
@@ -211,9 +216,9 @@ def find_minio(settings: Settings) -> str:
 
 @contextlib.contextmanager
 def running(settings: Settings) -> Iterator[Site]:
-    """Raises BenchError, HarnessError."""
-    if lack := why_not():
-        raise BenchError(lack)
+    """Start a site, and remove it when the context exits. Raises BenchError, HarnessError."""
+    if reason := why_not():
+        raise BenchError(reason)
     with contextlib.ExitStack() as stack:
         home = Path(tempfile.mkdtemp(prefix="models-", dir=settings.home))
         stack.callback(shutil.rmtree, home, ignore_errors=True)

@@ -79,7 +79,10 @@ class Worker(threading.Thread):
 
 @dataclass(slots=True)
 class Phase:
-    """Seconds. `leader_s`: CPU time of the node that leads at the end. `pause_s`: the real mount's longest call."""
+    """The times of one phase, in seconds.
+
+    `leader_s` is the CPU time of the node that leads at the end. `pause_s` is the longest call on the real mount.
+    """
 
     wall_s: float = 0.0
     leader_s: float = 0.0
@@ -101,29 +104,32 @@ class Run:
 
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[Phase]:
-        """The result is filled in at the end."""
+        """Measure the enclosed block as a phase. The yielded Phase is filled in when the block exits."""
         before = {pid: processes.cpu_s([pid]) for pid in (*self.pids.values(), *self.crowd.pids)}
         self.worker.longest_s, began_s = 0.0, time.monotonic()
-        yield (found := Phase())
-        found.wall_s, self.pids = time.monotonic() - began_s, self.nodes.pids()
-        used = {role: processes.cpu_s([pid]) - before[pid] for role, pid in self.pids.items()}
-        found.leader_s, mounts_s = used.pop(LEADER), sum(processes.cpu_s([pid]) - before[pid] for pid in self.crowd.pids)
+        phase = Phase()
+        yield phase
+        phase.wall_s = time.monotonic() - began_s
+        self.pids = self.nodes.pids()
+        nodes_s = {role: processes.cpu_s([pid]) - before[pid] for role, pid in self.pids.items()}
+        phase.leader_s = nodes_s.pop(LEADER)
+        mounts_s = sum(processes.cpu_s([pid]) - before[pid] for pid in self.crowd.pids)
         with self.worker.turn:
-            found.pause_s = self.worker.longest_s
-        times_s = (found.wall_s, found.leader_s, sum(used.values()), mounts_s, found.pause_s)
-        self.phases.append(f"| {name} | {' | '.join(f'{one:.1f} s' for one in times_s)} |")
+            phase.pause_s = self.worker.longest_s
+        times_s = (phase.wall_s, phase.leader_s, sum(nodes_s.values()), mounts_s, phase.pause_s)
+        self.phases.append(f"| {name} | {' | '.join(f'{seconds:.1f} s' for seconds in times_s)} |")
         print(self.phases[-1], flush=True)
         lost_before, self._lost = self._lost, self.crowd.ask("expired")
         self.expect(f"sessions lost in the phase '{name}'", self._lost - lost_before, 0)
 
-    def goal(self, what: str, found: float, limit: float, unit: str) -> None:
-        self.goals.append(f"| {what} | {found:.1f}{unit} | at most {limit:g}{unit}{', **missed**' * (found > limit)} |")
-        if found > limit:
-            self.missed.append(what)
+    def goal(self, title: str, actual: float, limit: float, unit: str) -> None:
+        self.goals.append(f"| {title} | {actual:.1f}{unit} | at most {limit:g}{unit}{', **missed**' * (actual > limit)} |")
+        if actual > limit:
+            self.missed.append(title)
 
-    def expect(self, what: str, found: int, wanted: int) -> None:
-        if found != wanted:
-            self.failures.append(f"{what}: {found}, not {wanted}")
+    def expect(self, title: str, actual: int, expected: int) -> None:
+        if actual != expected:
+            self.failures.append(f"{title}: {actual}, not {expected}")
 
 
 async def _fill(url: VolumeUrl, access: ConnectionSecurity, files: int) -> None:
@@ -131,14 +137,14 @@ async def _fill(url: VolumeUrl, access: ConnectionSecurity, files: int) -> None:
     parent = client.root
     for name in (CLAIM.encode(), DIRECTORY):
         parent = Attr((await client.change(load.mkdir(parent, name))).attr).ino
-    await asyncio.gather(*[client.change(load.create(parent, at)) for at in range(files)])
+    await asyncio.gather(*[client.change(load.create(parent, number)) for number in range(files)])
     await client.close()
 
 
 def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
     """The phases without faults."""
-    crowd, count, listed = run.crowd, options.sessions, mount / CLAIM / os.fsdecode(DIRECTORY)
-    crowd.ask("reconnects")  # the tokens are signed
+    crowd, count, directory = run.crowd, options.sessions, mount / CLAIM / os.fsdecode(DIRECTORY)
+    crowd.ask("reconnects")  # wait until the child processes have signed their tokens
     with run.phase("attach"):
         run.expect("sessions", crowd.ask("attach", "idle"), count)
     reconnects = crowd.ask("reconnects")
@@ -149,13 +155,13 @@ def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
         run.expect("entries", crowd.ask("listing"), count * options.files)
     run.goal(f"all mounts list {options.files:,} files", listing.wall_s, LISTING_S, " s")
     with run.phase("a new file there"):
-        os.close(os.open(listed / "new", os.O_CREAT))
+        os.close(os.open(directory / "new", os.O_CREAT))
     run.expect("mounts that have heard of the new file", crowd.ask("invalidations"), count)
-    run.expect("entries on the real mount", len(os.listdir(listed)), options.files + 1)
+    run.expect("entries on the real mount", len(os.listdir(directory)), options.files + 1)
     run.expect("connections lost without a fault", crowd.ask("reconnects") - reconnects, 0)
 
 
-def _ask(run: Run) -> None:
+def _time_admin_tools(run: Run) -> None:
     """Time an administrator's commands and pages. The phase shows how long they hold up the real mount."""
     plan, crowd = run.nodes.plan, run.crowd
     proxied = crowd.ask("choose") - crowd.ask("choose", run.nodes.address())
@@ -171,8 +177,8 @@ def _ask(run: Run) -> None:
             run.failures.append(str(error))
 
 
-def _fail(run: Run, mount: Path, ask_after_s: float) -> None:
-    """Kill the follower with the most mounts, and then the leader. Then all mounts ask the new one at once."""
+def _kill_nodes(run: Run, mount: Path, ask_after_s: float) -> None:
+    """Kill the follower with the most mounts, and then the leader. Then have all mounts call the new leader at once."""
     crowd, followers = run.crowd, run.nodes.addresses()
     del followers[LEADER]
     victim = max(followers, key=lambda name: crowd.ask("choose", followers[name]))
@@ -214,7 +220,9 @@ def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -
     with contextlib.closing(nodes.admin()) as admin:
         admin.add_grant(grants.encode(grants.Grant(CLASS, grants.Role.MOUNT, VOLUME)))
     servers = ",".join(nodes.addresses().values())
-    url, access, mount = VolumeUrl.parse(f"keel://{servers}/{VOLUME}"), ConnectionSecurity(nodes.tls.context()), home / "mnt"
+    url = VolumeUrl.parse(f"keel://{servers}/{VOLUME}")
+    access = ConnectionSecurity(nodes.tls.context())
+    mount = home / "mnt"
     asyncio.run(_fill(url, access, options.files))
     mount.mkdir()
     stack.callback(programs.stop, [spawn(["mount", str(url), str(mount), "--cache-dir", f"{mount}.cache"], home / "mount.log")])
@@ -225,8 +233,8 @@ def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -
     signer = make_client(nodes.tls.ca.parent, CLASS)
     run = Run(nodes, stack.enter_context(Crowd(f"{url}/{CLAIM}", options.sessions, signer)), worker)
     _work(run, mount, options)
-    _ask(run)
-    _fail(run, mount, options.ask_after)
+    _time_admin_tools(run)
+    _kill_nodes(run, mount, options.ask_after)
     return run
 
 

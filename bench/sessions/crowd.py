@@ -3,8 +3,8 @@
     with Crowd(url, 10_000) as crowd:
         crowd.ask("attach")
 
-The mounts use this user's certificate, or with `signer` each a token of its own. Mount N reports as `node-0000N:/mnt/data`. The
-last one waits for its object store, and is the slowest. Afterwards their sessions are silent until they expire.
+The mounts use this user's certificate or, with `signer`, one token each. Mount N reports as `node-0000N:/mnt/data`. The last
+mount reports a slow object store. On exit the processes are killed, so their sessions remain until they expire.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ from keelfs.tls.certificates import load_certificates
 
 DIRECTORY: Final = b"data"
 _TOKEN_S: Final = 3600
-_EACH: Final = 5000  # mounts in one process. Each needs two descriptors
+_MOUNTS_PER_PROCESS: Final = 5000  # each mount needs two descriptors
 _STARTING: Final = 32
 
 
 class Crowd:
-    """The parent's end. `signer`: a client's certificate, beside its key and ca.crt."""
+    """Controls the child processes. `signer` is a client certificate whose key and ca.crt are in the same directory."""
 
     def __init__(self, url: str, count: int, signer: Path | None = None) -> None:
         self._children = []
-        for first in range(0, count, _EACH):
+        for first in range(0, count, _MOUNTS_PER_PROCESS):
             command = [sys.executable, "-m", __name__, url, str(first), str(count), *([str(signer)] if signer else [])]
             pipe = subprocess.PIPE
             self._children.append(subprocess.Popen(command, cwd=Path(__file__).parents[2], stdin=pipe, stdout=pipe, text=True))
@@ -75,15 +75,15 @@ def _tokens(signer: Path, url: VolumeUrl, numbers: range) -> list[str]:
     """Tokens with different labels for the URL's directory, as the CSI driver signs them."""
     limit = Grant(signer.stem, Role.MOUNT, url.volume, url.subdir)
     chain, key = load_certificates(signer), signer.with_suffix(".key").read_bytes()
-    return [tokens.create(limit, f"claim-{at}", time.time(), _TOKEN_S, chain, key) for at in numbers]
+    return [tokens.create(limit, f"claim-{number}", time.time(), _TOKEN_S, chain, key) for number in numbers]
 
 
 class _Mounts:
-    """The steps. Each one raises if a mount fails."""
+    """The mounts of one child process. Its methods are the steps that `Crowd.ask` runs, and raise if a mount fails."""
 
     def __init__(self, url: VolumeUrl, first: int, count: int, signer: Path | None) -> None:
-        """`count`: of all processes."""
-        self._numbers, self._last = range(first, min(first + _EACH, count)), count - 1
+        """`count` is the total number of mounts in all processes."""
+        self._numbers, self._last = range(first, min(first + _MOUNTS_PER_PROCESS, count)), count - 1
         self._url = url
         self._mounts: list[SimulatedMount] = []
         self._chosen: list[SimulatedMount] = []
@@ -91,53 +91,55 @@ class _Mounts:
             self._access = [settings().access(url.addresses)] * len(self._numbers)
         else:
             tls = ClientTlsFiles(signer.with_name("ca.crt")).context()
-            self._access = [ConnectionSecurity(tls, token=TokenSource(one)) for one in _tokens(signer, url, self._numbers)]
+            self._access = [ConnectionSecurity(tls, token=TokenSource(token)) for token in _tokens(signer, url, self._numbers)]
 
     async def attach(self, state: str = "busy") -> int:
-        """Start the mounts, a few at a time. `state`: what they report, "busy" or "idle". Returns the number of sessions."""
+        """Start the mounts, a few at a time, and return the number of sessions. They report `state`: "busy" or "idle"."""
         starting, clock = asyncio.Semaphore(_STARTING), SharedTime()
 
-        async def mount(number: int, access: ConnectionSecurity) -> SimulatedMount:
+        async def start_mount(number: int, access: ConnectionSecurity) -> SimulatedMount:
             async with starting:
                 name = f"{reports.host_of(number)}:/mnt/data"
-                made = await SimulatedMount.connect(self._url, name, access=access, clock=clock)
-            made.begin(number, is_slow=number == self._last, is_idle=state == "idle")
-            return made
+                mount = await SimulatedMount.connect(self._url, name, access=access, clock=clock)
+            mount.begin(number, is_slow=number == self._last, is_idle=state == "idle")
+            return mount
 
-        self._mounts = await asyncio.gather(*map(mount, self._numbers, self._access))
-        return len({one.meta.session_id for one in self._mounts})
+        self._mounts = await asyncio.gather(*map(start_mount, self._numbers, self._access))
+        return len({mount.meta.session_id for mount in self._mounts})
 
     async def listing(self) -> int:
-        """Returns the number of entries that all have read together."""
-        return sum(await asyncio.gather(*[one.list_directory(DIRECTORY) for one in self._mounts]))
+        """List the directory on every mount, and return the total number of entries read."""
+        return sum(await asyncio.gather(*[mount.list_directory(DIRECTORY) for mount in self._mounts]))
 
     async def choose(self, address: str = "") -> int:
-        """Choose the mounts of this node for `request`, or all. Returns how many they are."""
-        self._chosen = [one for one in self._mounts if address in ("", str(one.meta.dialer.current))]
+        """Select the mounts connected to `address` (all if it is empty) for later steps. Return their number."""
+        self._chosen = [mount for mount in self._mounts if address in ("", str(mount.meta.dialer.current))]
         return len(self._chosen)
 
     async def standbys(self) -> int:
         """How many of the chosen mounts have a standby connection."""
-        return sum(one.meta.dialer.standby.address is not None for one in self._chosen)
+        return sum(mount.meta.dialer.standby.address is not None for mount in self._chosen)
 
     async def request(self) -> int:
-        """Each chosen mount needs an answer of the leader."""
+        """Send a request that only the leader can answer from each selected mount. Return the number of replies."""
         return len(
-            await asyncio.gather(*[one.meta.read(pb.Request(statfs=pb.StatFs(ino=one.meta.root))) for one in self._chosen])
+            await asyncio.gather(
+                *[mount.meta.read(pb.Request(statfs=pb.StatFs(ino=mount.meta.root))) for mount in self._chosen]
+            )
         )
 
     async def expired(self) -> int:
-        return sum(one.has_expired for one in self._mounts)
+        return sum(mount.has_expired for mount in self._mounts)
 
     async def reconnects(self) -> int:
-        return sum(one.meta.connector.reconnects for one in self._mounts)
+        return sum(mount.meta.connector.reconnects for mount in self._mounts)
 
     async def invalidations(self) -> int:
-        return sum(one.invalidations for one in self._mounts)
+        return sum(mount.invalidations for mount in self._mounts)
 
 
 class _Loop(uvloop.Loop):
-    """Connects from many addresses of the loopback network, because the server tells sources apart."""
+    """Spreads connections over many loopback source addresses, because the server tracks each source separately."""
 
     _sources = itertools.cycle(f"127.1.{high}.{low}" for high in range(256) for low in range(1, 255))
 

@@ -27,7 +27,7 @@ def host_of(number: int) -> str:
 
 
 def latency(count: int, seconds: float) -> Latency:
-    """So many requests of this duration."""
+    """Return a histogram of `count` requests that each took `seconds`."""
     counts = [0] * BUCKETS
     counts[bisect.bisect_left(BOUNDS_S, seconds)] = count
     return Latency(counts=counts, sum_s=count * seconds)
@@ -35,8 +35,11 @@ def latency(count: int, seconds: float) -> Latency:
 
 @functools.lru_cache(maxsize=4096)
 def counters(load: int, age_s: int, is_slow: bool) -> bytes:
-    """An encoded MountReport without names. `load` 0: the mount is idle. `is_slow`: it waits for its object store."""
-    work, store_s = load * age_s or 1, 0.8 if is_slow else 0.02
+    """Return an encoded MountReport with only counters. A `load` of 0 means idle, and `is_slow` simulates a slow
+    object store.
+    """
+    work = load * age_s or 1
+    store_s = 0.8 if is_slow else 0.02
     operations = {name: latency(work * per_s, seconds) for name, (per_s, seconds) in _OPERATIONS.items()}
     report = MountReport(
         uptime_ms=1000 * age_s,

@@ -31,7 +31,7 @@ class SharedTime(LoopClock):
         super().__init__()
         self._slots: dict[int, list[_Timer]] = {}
         self._turns: deque[asyncio.Future[None]] = deque()
-        self._urgent = 0  # how many of the first turns are
+        self._urgent = 0  # the number of urgent turns, which are at the front of the queue
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> _Timer:
         slot, timer = math.floor((self._loop.time() + delay_s) / _SLOT_S), _Timer(callback)
@@ -47,17 +47,21 @@ class SharedTime(LoopClock):
                 timer.callback()
 
     async def sleep(self, delay_s: float) -> None:
-        """A client sleeps before it dials again. Thousands must not dial in the same iteration of the loop.
-        Longer sleeps end at random times anyway. If they took turns too, a lost stream would wait behind them for a minute."""
+        """Sleep, and after a short sleep also wait for a turn.
+
+        Clients sleep briefly before they reconnect, and thousands must not dial in the same iteration of the loop. Longer
+        sleeps end at random times anyway. If they took turns too, a reconnect would wait behind them for a minute.
+        """
         await super().sleep(delay_s)
         if delay_s <= AFTER_LOSS.max_s:
-            await self.turn(is_urgent=True)  # behind the ranks of a job, its session could expire
+            await self.turn(is_urgent=True)  # if it queued behind a job's ranks, the session could expire
 
     async def turn(self, *, is_urgent: bool = False) -> None:
-        """Wait until this process has time to begin something. It never waits for a server, so any number may be under way."""
+        """Wait for a turn to start work. This limits the starts per loop iteration, not the number of requests in flight."""
         if not self._turns:
             self._loop.call_soon(self._give_turns)
-        self._turns.insert(self._urgent if is_urgent else len(self._turns), turn := self._loop.create_future())
+        turn = self._loop.create_future()
+        self._turns.insert(self._urgent if is_urgent else len(self._turns), turn)
         self._urgent += is_urgent
         await turn
 

@@ -31,20 +31,20 @@ from keelfs.protos import packed_entries, recalls
 from keelfs.protos.report_pb2 import MountReport
 
 _LOADS: Final = 4
-#: These mounts wait for each other's handshakes. They must not take that for a dead node, and try the next one.
+#: These mounts wait for each other's handshakes. A longer stagger keeps them from mistaking that delay for a dead node.
 TIMEOUTS: Final = Timeouts(stagger_s=2.0)
 
 
 @functools.lru_cache(maxsize=256)
 def _summary(packed: bytes) -> tuple[int, int]:
-    """The number of entries in a page, and its last cookie. Real mounts have a CPU each; these share the work."""
+    """Return the number of entries in a page, and its last cookie. Cached, because all simulated mounts share one CPU."""
     page = pb.Response(packed_entries=[packed])
     packed_entries.unpack(page)
     return len(page.entries), page.entries[-1].cookie
 
 
 class SimulatedMount:
-    """Call `connect`, then `begin`."""
+    """One simulated mount. Call `connect`, then `begin`."""
 
     def __init__(self, meta: MetaClient, clock: SharedTime) -> None:
         self.meta = meta
@@ -76,18 +76,19 @@ class SimulatedMount:
         """Read a directory below the root as `ls -l` does, and open a file there. Returns the number of entries."""
         await self._time.turn()
         ino = Attr((await self._read(pb.Request(lookup=pb.Lookup(parent=self.meta.root, name=name)))).attr).ino
-        noted = self.meta.change(pb.Request(note_reads=pb.NoteReads(inodes=[ino], atime_ns=time.time_ns())))
+        atime_update = self.meta.change(pb.Request(note_reads=pb.NoteReads(inodes=[ino], atime_ns=time.time_ns())))
         total, cookie, eof = 0, 0, False
         while not eof:
             page = await self._read(page_request(ino, cookie))
             parts = list(map(_summary, page.packed_entries)) or [(len(page.entries), page.entries[-1].cookie)]
-            total, cookie, eof = total + sum(count for count, _ in parts), parts[-1][1], page.eof
+            total += sum(count for count, _ in parts)
+            cookie, eof = parts[-1][1], page.eof
         await self._read(pb.Request(open=pb.Open(ino=ino + 1 + self.meta.session_id % total, want_slices=True)))
-        await noted
+        await atime_update
         return total
 
     async def _read(self, request: pb.Request) -> pb.Response:
-        """For a program, so the caches would be asked first."""
+        """Send a read on behalf of a program. Check the lease first, as a real mount does before it consults its caches."""
         if (renewal := self.meta.check_lease()) is not None:
             await renewal
         return await self.meta.read(request)
@@ -105,7 +106,7 @@ class SimulatedMount:
             self._reporting.cancel()
         self._reporting = self._time.call_later(INTERVAL_S * random.uniform(0.9, 1.0), self._report_now)
         counters = reports.counters(load, 1 + int(time.monotonic() - began_s), is_slow)
-        self.meta.receiver.piggyback(pb.ClientFrame(report=name + counters))  # two encoded messages merge
+        self.meta.receiver.piggyback(pb.ClientFrame(report=name + counters))  # concatenated messages are merged
 
     def _poll(self) -> None:
         def answered(answer: asyncio.Future[pb.Response]) -> None:

@@ -57,7 +57,7 @@ class Experiment:
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        self._readings: dict[tuple[str, str, str], list[readers.Reading]] = defaultdict(list)  # by name, case and way
+        self._readings: dict[tuple[str, str, str], list[readers.Reading]] = defaultdict(list)  # by name, case and method
         self._checksums: dict[str, int] = {}
         readers.preload()
         readers.in_process(site.lab.file(STORE), self._write)
@@ -73,46 +73,49 @@ class Experiment:
             plain.put(str(site.source / name), f"{_BUCKET}/{name}", recursive=True)
 
     def turn(self, case: str) -> None:
-        """Each program reads in each way, with empty caches. Behind the link, it then reads from the full ones."""
+        """Run each reader with each access method, with cold caches. Over the link, then repeat with warm caches."""
         site = self._site
-        host, cache = site.hosts[0] if case == _FAR else STORE, site.fresh("cache")
+        host = site.hosts[0] if case == _FAR else STORE
+        cache = site.fresh("cache")
         with site.scope():
             (mount,) = site.mount([host])
-            ways: dict[str, Callable[[], Any]] = {
+            methods: dict[str, Callable[[], Any]] = {
                 _URL: partial(_connect, site.url(VOLUME), cache_dir=str(cache)),
                 _MOUNT: lambda: (None, str(mount)),
                 _S3FS: partial(_connect, f"s3://{_BUCKET}", endpoint_url=site.endpoint),
             }
             for name in _PROGRAMS:
-                for way, connect in ways.items():
-                    self._read(host, name, case, way, connect)
+                for method, connect in methods.items():
+                    self._read(host, name, case, method, connect)
                 for _ in range(_WARM_ROUNDS if case == _FAR else 0):
-                    self._read(host, name, _WARM, _URL, ways[_URL])
-                    self._read(host, name, _WARM, _PAGES, ways[_MOUNT])
+                    self._read(host, name, _WARM, _URL, methods[_URL])
+                    self._read(host, name, _WARM, _PAGES, methods[_MOUNT])
                     for path in _files(mount / name):
                         jobs.drop_pages(path)
-                    self._read(host, name, _WARM, _MOUNT, ways[_MOUNT])
+                    self._read(host, name, _WARM, _MOUNT, methods[_MOUNT])
         shutil.rmtree(cache)
 
-    def _read(self, host: str, name: str, case: str, way: str, connect: Callable[[], Any]) -> None:
+    def _read(self, host: str, name: str, case: str, method: str, connect: Callable[[], Any]) -> None:
         title, read = _PROGRAMS[name]
         run(["sync", "--file-system", str(self._site.home)])
         sent = self._site.link.sent_bytes()
         reading = readers.Reading(*readers.in_process(self._site.lab.file(host), partial(readers.measure, read, connect, name)))
         if reading.checksum != self._checksums.setdefault(name, reading.checksum):
-            raise BenchError(f"{name} differs between two readers; the last one read {way}")
-        self._readings[name, case, way].append(reading)
+            raise BenchError(f"{name} differs between two readers; the last one read {method}")
+        self._readings[name, case, method].append(reading)
         sent_mb = (self._site.link.sent_bytes() - sent) / 1e6
-        print(f"{title}, {case}, {way}: {reading.seconds:.3f} s; the link carried {sent_mb:.0f} MB", file=sys.stderr)
+        print(f"{title}, {case}, {method}: {reading.seconds:.3f} s; the link carried {sent_mb:.0f} MB", file=sys.stderr)
 
     def figures(self) -> Iterator[Figure]:
-        def rate(name: str, case: str, way: str) -> float:
-            return mb_per_s(self._sizes[name], statistics.median(one.seconds for one in self._readings[name, case, way]))
+        def rate(name: str, case: str, method: str) -> float:
+            return mb_per_s(
+                self._sizes[name], statistics.median(reading.seconds for reading in self._readings[name, case, method])
+            )
 
         for name, (title, _) in _PROGRAMS.items():
-            for case, way, its_case, goal in _COMPARED:
-                what = f"{title}, {self._sizes[name] >> 20} MiB, {case}"
-                yield Figure(what, "MB/s", rate(name, case, _URL), rate(name, its_case, way), way, goal)
+            for case, method, baseline_case, goal in _COMPARED:
+                label = f"{title}, {self._sizes[name] >> 20} MiB, {case}"
+                yield Figure(label, "MB/s", rate(name, case, _URL), rate(name, baseline_case, method), method, goal)
 
 
 def parsed() -> argparse.Namespace:

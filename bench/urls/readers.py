@@ -24,7 +24,7 @@ from jepsen.network import enter
 from keelfs.fsspec.tensors import safe_open
 
 PARQUET_FILES: Final = 8
-_ROW_BYTES: Final = 43  # in a file, about
+_ROW_BYTES: Final = 43  # approximate size in a Parquet file
 _GROUP_ROWS: Final = 1 << 18
 
 
@@ -34,21 +34,24 @@ class Reading(NamedTuple):
 
 
 def in_process(network: Path | str, work: Callable[[], Any]) -> Any:
-    """The result of `work`, as JSON carries it. `network`: the file of a network namespace. Raises BenchError."""
+    """Run `work` in a child process, and return its result, which must be JSON serializable. Raises BenchError.
 
-    def run(answer: Connection) -> None:
+    The child enters the network namespace whose file is `network`.
+    """
+
+    def run(result_pipe: Connection) -> None:
         with open(network, "rb") as namespace:
             enter(namespace.fileno())
-        answer.send_bytes(json.dumps(work()).encode())
+        result_pipe.send_bytes(json.dumps(work()).encode())
 
     context = multiprocessing.get_context("fork")
-    ours, theirs = context.Pipe(duplex=False)
-    child = context.Process(target=run, args=(theirs,), daemon=True)
+    receiver, sender = context.Pipe(duplex=False)
+    child = context.Process(target=run, args=(sender,), daemon=True)
     child.start()
     child.join()
     if child.exitcode:
         raise BenchError("a reader failed; its error is shown above")
-    return json.loads(ours.recv_bytes())
+    return json.loads(receiver.recv_bytes())
 
 
 def write_data_set(folder: Path, size: int) -> None:
@@ -57,24 +60,24 @@ def write_data_set(folder: Path, size: int) -> None:
     folder.mkdir()
     for number in range(PARQUET_FILES):
         columns: dict[str, Any] = {"id": numpy.arange(rows) + number * rows, "kind": random.integers(100, size=rows)}
-        columns |= {f"x{at}": random.random(rows) for at in range(4)}
+        columns |= {f"x{index}": random.random(rows) for index in range(4)}
         pyarrow.parquet.write_table(pyarrow.table(columns), folder / f"part-{number}.parquet", row_group_size=_GROUP_ROWS)
 
 
 def preload() -> None:
-    """Import what the first read would. Otherwise that time would bring all ratios closer to 1."""
+    """Import the modules that the first read would load. Otherwise their import time would bring all ratios closer to 1."""
     for name in ("pandas", "pyarrow.dataset", "pyarrow.pandas_compat", "s3fs"):
         importlib.import_module(name)
 
 
 def read_data_set(fs: AbstractFileSystem | None, path: str) -> Mapping[str, Any]:
-    """`fs`: None for a mount."""
+    """Read a Parquet data set, and return its columns by name. `fs` is None for a path on a mount."""
     table = pyarrow.parquet.read_table(path, filesystem=fs)
     return dict(zip(table.column_names, table.columns, strict=True))
 
 
 def read_model(fs: AbstractFileSystem | None, path: str) -> Mapping[str, Any]:
-    """All tensors, in memory."""
+    """Load all tensors of a model into memory, and return them by name."""
     if fs is None:
         return safetensors.numpy.load_file(path)
     if fs.protocol == "keel":
@@ -82,10 +85,10 @@ def read_model(fs: AbstractFileSystem | None, path: str) -> Mapping[str, Any]:
             return model.get_tensors()
     # The fastest way that we found for s3fs: all tensors in parallel, and no copy, so the arrays are read-only.
     start = 8 + struct.unpack("<Q", fs.cat_file(path, start=0, end=8))[0]
-    spans = {name: one["data_offsets"] for name, one in json.loads(fs.cat_file(path, start=8, end=start)).items()}
+    spans = {name: tensor["data_offsets"] for name, tensor in json.loads(fs.cat_file(path, start=8, end=start)).items()}
     starts, ends = ([start + span[side] for span in spans.values()] for side in (0, 1))
-    found = fs.cat_ranges([path] * len(spans), starts, ends, on_error="raise")
-    return {name: numpy.frombuffer(data, numpy.float16) for name, data in zip(spans, found, strict=True)}
+    buffers = fs.cat_ranges([path] * len(spans), starts, ends, on_error="raise")
+    return {name: numpy.frombuffer(data, numpy.float16) for name, data in zip(spans, buffers, strict=True)}
 
 
 def measure(
@@ -102,5 +105,5 @@ def measure(
     for key in sorted(arrays):
         checksum = zlib.crc32(numpy.asarray(arrays[key]).view(numpy.uint8).data, checksum)
     if fs is not None and fs.protocol == "keel":
-        fs.disconnect()  # as at the exit of a program, which a forked process skips
+        fs.disconnect()  # normally done at exit, but a forked process skips exit handlers
     return Reading(ended - began, checksum)

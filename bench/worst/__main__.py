@@ -23,11 +23,14 @@ STEP_MAX_S: Final = 0.050
 
 
 def measure(inputs: Inputs, only: Sequence[str] = (), *, snapshots: bool = False) -> Iterator[tuple[str, Steps]]:
-    """The names of each row, and its longest steps. `snapshots`: each row follows a new snapshot. Raises BenchError."""
+    """Run the rows of WORST, and yield each row's title and longest steps. Raises BenchError.
+
+    With `snapshots`, a snapshot is taken before each row is measured.
+    """
     leader = inputs.leader
     for row in dict.fromkeys(WORST.values()):
-        its = [name for name in names() if WORST.get(name) is row]
-        if only and set(its).isdisjoint(only):
+        row_names = [name for name in names() if WORST.get(name) is row]
+        if only and set(row_names).isdisjoint(only):
             continue
         parts = row(inputs)
         next(parts)
@@ -35,7 +38,7 @@ def measure(inputs: Inputs, only: Sequence[str] = (), *, snapshots: bool = False
             inputs.root.do("create_snapshot", ino=inputs.top, name=inputs.name())
         leader.steps()
         next(parts, None)
-        yield ", ".join(f"`{name}`" for name in its), leader.steps()
+        yield ", ".join(f"`{name}`" for name in row_names), leader.steps()
     leader.keelfs("fsck", leader.url(VOLUME), "--metadata-only")  # the slices have no objects
 
 
@@ -64,7 +67,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 1
     conditions = f"Depth {options.depth}, {options.links} links, {os.cpu_count()} cores."
     notes = [f"{conditions} Without a row of their own:"]
-    notes += [f"- {', '.join(f'`{name}`' for name in its)}: {why}." for why, its in WITHOUT_ROW.items()]
+    notes += [f"- {', '.join(f'`{name}`' for name in row_names)}: {reason}." for reason, row_names in WITHOUT_ROW.items()]
     print("", *notes, sep="\n")
     if options.record:
         record("worst", "\n".join([*lines, "", f"{conditions} `bench/worst/table.py` says why the others need no row."]))

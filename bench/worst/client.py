@@ -1,4 +1,4 @@
-"""Clients that send exactly what they are told: requests of a session, and calls of the admin port."""
+"""Low-level clients that send session requests and admin calls exactly as given."""
 
 from __future__ import annotations
 
@@ -35,60 +35,62 @@ class Session:
 
     def __init__(self, address: str, tls: ClientTlsFiles | None, **attach: Any) -> None:
         host, _, port = address.rpartition(":")
-        line = socket.create_connection((host, int(port)), _TIMEOUT_S)
-        line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._line = tls.context().current().wrap_socket(line, server_hostname=host) if tls else line
+        sock = socket.create_connection((host, int(port)), _TIMEOUT_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket = tls.context().current().wrap_socket(sock, server_hostname=host) if tls else sock
         self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
         self._frames: list[pb.ServerFrame] = []
         self._id = self.seq = 0
-        self._line.sendall(MAGIC)
+        self._socket.sendall(MAGIC)
         self.send(attach=pb.Attach(protocol=wire.PROTOCOL, client="bench", **attach))
         self.attached = self._receive().attached
 
     def send(self, **frame: Any) -> None:
-        self._line.sendall(framed(pb.ClientFrame(**frame).SerializeToString()))
+        self._socket.sendall(framed(pb.ClientFrame(**frame).SerializeToString()))
 
     def frame(self, asks: Iterable[Ask], *, acknowledge: bool = True) -> list[pb.Response]:
         """Send the requests in one frame, and return their answers in the same order."""
-        acked, first, requests = self.seq if acknowledge else 0, self._id + 1, []
+        acked = self.seq if acknowledge else 0
+        first = self._id + 1
+        requests = []
         for name, fields in asks:
             self._id += 1
             self.seq += name in wire.CHANGES
-            made: dict[str, Any] = {name: fields, "id": self._id, "seq": self.seq if name in wire.CHANGES else 0}
-            requests.append(pb.Request(**made).SerializeToString())
+            arguments: dict[str, Any] = {name: fields, "id": self._id, "seq": self.seq if name in wire.CHANGES else 0}
+            requests.append(pb.Request(**arguments).SerializeToString())
         self.send(requests=requests, acked_seq=acked)
-        found: dict[int, pb.Response] = {}
-        while len(found) < len(requests):
-            found |= {one.id: one for one in self._receive().responses}
-        return [found[first + at] for at in range(len(requests))]
+        responses: dict[int, pb.Response] = {}
+        while len(responses) < len(requests):
+            responses |= {response.id: response for response in self._receive().responses}
+        return [responses[first + index] for index in range(len(requests))]
 
     def attempt(self, operation: str, /, **fields: Any) -> pb.Response:
         return self.frame([(operation, fields)])[0]
 
     def do(self, operation: str, /, *, allowed: int = 0, **fields: Any) -> pb.Response:
-        """Raises BenchError if it is refused, unless with the errno `allowed`."""
+        """Send one request and return its response. Raises BenchError if it fails with an errno other than `allowed`."""
         return _accepted(operation, self.attempt(operation, **fields), allowed)
 
     def all(self, asks: Iterable[Ask], *, acknowledge: bool = True) -> list[pb.Response]:
         """Send the requests in full frames. Raises BenchError if one is refused."""
-        asks, found = list(asks), []
-        for at in range(0, len(asks), wire.REQUESTS_MAX):
-            found += self.frame(asks[at : at + wire.REQUESTS_MAX], acknowledge=acknowledge)
-        return [_accepted(name, one) for (name, _), one in zip(asks, found, strict=True)]
+        asks, responses = list(asks), []
+        for start in range(0, len(asks), wire.REQUESTS_MAX):
+            responses += self.frame(asks[start : start + wire.REQUESTS_MAX], acknowledge=acknowledge)
+        return [_accepted(name, response) for (name, _), response in zip(asks, responses, strict=True)]
 
     def close(self) -> None:
-        with self._line:
+        with self._socket:
             self.send(detach=True)
-            while self._line.recv(1 << 20):
+            while self._socket.recv(1 << 20):
                 pass
 
     def drop(self) -> None:
         """Close the connection, which the server may have ended already."""
-        self._line.close()
+        self._socket.close()
 
     def _receive(self) -> pb.ServerFrame:
         while not self._frames:
-            if not (data := self._line.recv(1 << 20)):
+            if not (data := self._socket.recv(1 << 20)):
                 raise BenchError("the server has closed the connection")
             self._frames += map(pb.ServerFrame.FromString, self._deframer.feed(data))
         frame = self._frames.pop(0)
@@ -103,7 +105,7 @@ class Admin:
         self._channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(*tls.read()), options)
 
     def call(self, call: str, /, **fields: Any) -> list[Any]:
-        """The replies: one, or all of a stream. Raises BenchError if the call is refused."""
+        """Make an admin call, and return the list of its replies. Raises BenchError if the call is refused."""
         return list(self.stream(call, **fields))
 
     def stream(self, call: str, /, **fields: Any) -> Iterator[Any]:

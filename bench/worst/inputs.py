@@ -1,4 +1,4 @@
-"""The largest things that the limits let a tenant make. Nearly all of them lie at the bottom of the deepest directory tree."""
+"""Builds the largest inputs that the limits allow a tenant. Nearly all are at the bottom of the deepest directory tree."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from keelfs.tls.certificates import make_missing
 
 VOLUME: Final = "worst"
 TENANT: Final = "tenant"
-#: Large enough to refuse nothing. Every limit has to be checked all the same.
+#: A quota that is never exceeded, but that the leader must still check.
 QUOTA: Final = {"bytes": 1 << 60, "inodes": 1 << 40}
 CRED: Final = {"groups": range(wire.GROUPS_MAX)}
-#: Of files that have no limit but their size. More chunks only take more steps.
+#: Chunk counts for files that only their size limits. More chunks would mean more steps, but not longer ones.
 SHREDDED_CHUNKS, SPARSE_CHUNKS = 4, 1 << 14
-_PIECE: Final = 32  # levels
+_PIECE: Final = 32  # directory levels in each piece of a chain
 _NEW: Final = b"new"
 _ID: Final = 2**32 - 1
 _TOO_MUCH: Final = (errno.E2BIG, errno.EINVAL, errno.EFBIG, errno.ENOSPC, errno.EOPNOTSUPP)
@@ -48,8 +48,10 @@ def largest_acl(permissions: int = 7) -> bytes:
 
 
 class Inputs:
-    """A volume with a trash, and a tenant with a grant for one directory. A quick trial lowers `depth`, `links`, and the
-    `chunks` of a sparse file. Methods raise BenchError."""
+    """A volume with a trash, and a tenant with a grant for one directory. Methods raise BenchError.
+
+    For a quick run, lower `depth`, `links` and `chunks`, which is the number of chunks in a sparse file.
+    """
 
     def __init__(
         self, leader: Leader, depth: int = model.DEPTH_MAX, links: int = model.NAMES_MAX, chunks: int = SPARSE_CHUNKS
@@ -67,20 +69,20 @@ class Inputs:
         self.admin.call("Admin.AddGrant", grant_json=grants.encode(grant))
         self.limit(self.top)
         self.tenant = self.session()
-        # While anybody holds a lease, the leader checks every request against the leases.
+        # While any session holds a lease, the leader checks every request against the leases.
         self._holder = Session(leader.node.listen, leader.plan.client_tls, volume=VOLUME, leases=True, acknowledges=True)
         self._holder.do("mkdir", parent=self.root.attached.root, name=b"leased", mode=0o755)
         #: A file with the most links: one on each level of both chains, and the rest below `wide`. Ten are left for requests.
         self.linked = self.file(self.top, b"linked")
         self.wide = self.directory(self.top, b"wide")
-        #: Two chains of directories, from the top down. Each has room for one more level. The first has a quota on each.
+        #: Two directory chains, top down, each one level short of the limit. Every directory of the first has a quota.
         self.chains = [list(self.numbers(ops.INODE_IDS, depth - 2)) for _ in range(2)]
         self._make_chains()
         self._make_linking([(self.wide, ino) for ino in self.numbers(ops.INODE_IDS, links - 2 * (depth - 2) - 11)])
 
     def close(self) -> None:
-        for one in (self.tenant, self.root, self._holder):
-            one.drop()
+        for session in (self.tenant, self.root, self._holder):
+            session.drop()
         self.admin.close()
 
     def make_volume(self, name: str) -> None:
@@ -103,35 +105,41 @@ class Inputs:
         return iter(range(first, first + count))
 
     def largest(self, operation: str, fields: Callable[[int], dict[str, Any]], count: int) -> pb.Response:
-        """Make the request for `count` items. While it is refused as too large, make it for a quarter fewer."""
-        while (answer := self.tenant.attempt(operation, **fields(count))).errno:
+        """Send a request with `count` items. While it is rejected as too large, retry with a quarter fewer."""
+        while (response := self.tenant.attempt(operation, **fields(count))).errno:
             count = count * 3 // 4
-            if not count or answer.errno not in _TOO_MUCH:
-                raise BenchError(f"{operation} was refused: {os.strerror(answer.errno)} ({answer.detail})")
-        return answer
+            if not count or response.errno not in _TOO_MUCH:
+                raise BenchError(f"{operation} was refused: {os.strerror(response.errno)} ({response.detail})")
+        return response
 
     # --- directories --------------------------------------------------------------------------------------------------
 
     def _make_chains(self) -> None:
-        """Work at depth is slow, so the chains are joined from pieces. No rename can fill the last levels."""
+        """Build the two directory chains.
+
+        Operations deep in a tree are slow, so pieces are built near the top and joined by renames. The last levels cannot be
+        reached by a rename, and are created in place.
+        """
         movable = self.depth - 3 * _PIECE
         for chain in self.chains:
             firsts = range(0, movable, _PIECE)
-            parents = [self.top if at in firsts else chain[at - 1] for at in range(len(chain))]
+            parents = [self.top if level in firsts else chain[level - 1] for level in range(len(chain))]
             self._make_levels(chain, parents, range(movable))
-            for at in firsts[1:]:
-                name = long_name(chain[at])
-                self.tenant.do("rename", parent=self.top, name=name, parent2=chain[at - 1], name2=name)
+            for level in firsts[1:]:
+                name = long_name(chain[level])
+                self.tenant.do("rename", parent=self.top, name=name, parent2=chain[level - 1], name2=name)
             self._make_levels(chain, parents, range(movable, len(chain)))
 
     def _make_levels(self, chain: list[int], parents: list[int], levels: range) -> None:
-        self._make_linking([(parents[at], chain[at]) for at in levels])
-        for at in levels if chain is self.chains[0] else ():
-            self.limit(chain[at])
+        self._make_linking([(parents[level], chain[level]) for level in levels])
+        for level in levels if chain is self.chains[0] else ():
+            self.limit(chain[level])
 
     def _make_linking(self, directories: list[tuple[int, int]]) -> None:
-        """Make directories, given by parent and inode number, each with a name of `linked`."""
-        self.tenant.all(("mkdir", {"parent": at, "name": long_name(ino), "mode": 0o777, "ino": ino}) for at, ino in directories)
+        """Create directories from (parent, inode number) pairs, each with a hard link to `linked`."""
+        self.tenant.all(
+            ("mkdir", {"parent": parent, "name": long_name(ino), "mode": 0o777, "ino": ino}) for parent, ino in directories
+        )
         self.tenant.all(("link", {"ino": self.linked, "parent": ino, "name": b"linked"}) for _, ino in directories)
 
     @property
@@ -154,54 +162,66 @@ class Inputs:
         return ino_of(self.tenant.do("mknod", parent=parent or self.bottom, name=name or self.name(), mode=0o100666))
 
     def _put(self, ino: int, parent: int, name: bytes) -> int:
-        """Move the file that was built near the top, where that is fast."""
+        """Move a new file to its final place. Files are built near the top, where operations are fast."""
         self.tenant.do("rename", parent=self.top, name=_NEW, parent2=parent or self.bottom, name2=name or self.name())
         return ino
 
     def attributed(self, parent: int = 0, name: bytes = b"") -> int:
-        """A file with the most extended attributes, in number and in bytes."""
+        """Create a file with the maximum number and total size of extended attributes."""
         ino, value = self.file(self.top, _NEW), bytes(model.XATTRS_BYTES_MAX // model.XATTRS_MAX - 63)
         self.tenant.all(
-            ("setxattr", {"ino": ino, "name": b"user.%058d" % at, "value": value}) for at in range(model.XATTRS_MAX)
+            ("setxattr", {"ino": ino, "name": b"user.%058d" % number, "value": value}) for number in range(model.XATTRS_MAX)
         )
         return self._put(ino, parent, name)
 
     def shredded(self, parent: int = 0, name: bytes = b"", chunks: int = SHREDDED_CHUNKS) -> int:
-        """A file whose chunks have the most extents, and the most slices."""
-        ino, each = self.file(self.top, _NEW), model.EXTENTS_MAX // model.CHUNK_SLICES_MAX
+        """Create a file whose chunks have the maximum numbers of extents and slices."""
+        ino, per_slice = self.file(self.top, _NEW), model.EXTENTS_MAX // model.CHUNK_SLICES_MAX
         numbers, asks = self.numbers(ops.SLICE_IDS, chunks * model.CHUNK_SLICES_MAX), list[Ask]()
         for chunk in range(chunks):
-            row = [
-                {"chunk": chunk, "pos": (at * each + off) << 12, "slice": number, "size": each, "off": off, "len": 1}
-                for at, number in enumerate(itertools.islice(numbers, model.CHUNK_SLICES_MAX))
-                for off in range(each)
+            slices = [
+                {
+                    "chunk": chunk,
+                    "pos": (index * per_slice + off) << 12,
+                    "slice": number,
+                    "size": per_slice,
+                    "off": off,
+                    "len": 1,
+                }
+                for index, number in enumerate(itertools.islice(numbers, model.CHUNK_SLICES_MAX))
+                for off in range(per_slice)
             ]
-            asks += [("commit_slices", {"ino": ino, "slices": row[at : at + 256]}) for at in range(0, len(row), 256)]
+            asks += [
+                ("commit_slices", {"ino": ino, "slices": slices[start : start + 256]}) for start in range(0, len(slices), 256)
+            ]
         self.tenant.all(asks)
         return self._put(ino, parent, name)
 
     def sparse(self, parent: int = 0, name: bytes = b"", chunks: int = 0) -> int:
         """A file with one byte in each of very many chunks."""
         ino, chunks = self.file(self.top, _NEW), chunks or self.chunks
-        row = [{"chunk": at, "slice": one, "size": 1, "len": 1} for at, one in enumerate(self.numbers(ops.SLICE_IDS, chunks))]
-        self.tenant.all(("commit_slices", {"ino": ino, "slices": row[at : at + 64]}) for at in range(0, chunks, 64))
+        slices = [
+            {"chunk": chunk, "slice": number, "size": 1, "len": 1}
+            for chunk, number in enumerate(self.numbers(ops.SLICE_IDS, chunks))
+        ]
+        self.tenant.all(("commit_slices", {"ino": ino, "slices": slices[start : start + 64]}) for start in range(0, chunks, 64))
         return self._put(ino, parent, name)
 
     def heavy(self, parent: int = 0) -> dict[bytes, int]:
-        """A new file of each large kind, by its name."""
+        """Create one large file of each kind, and return their inodes by name."""
         kinds: tuple[Callable[[int, bytes], int], ...] = (self.attributed, self.shredded, self.sparse)
         return {(name := self.name()): make(parent, name) for make in kinds}
 
     @cached_property
     def lasting(self) -> list[int]:
-        """The inodes of one file of each large kind, for requests that leave them as large."""
+        """The inodes of one large file of each kind, shared by the requests that do not shrink them."""
         return [*self.heavy().values(), self.linked]
 
     def locked(self, session: Session) -> int:
-        """A new file on which the session holds the most locks, each for another owner."""
+        """Create a file on which the session holds almost the maximum number of locks, each with a different owner."""
         ino = self.file(self.top)
         session.all(
-            ("set_lock", {"ino": ino, "owner": at, "type": locks.F_WRLCK, "first": 2 * at, "last": 2 * at})
-            for at in range(locks.HELD_MAX - 1)
+            ("set_lock", {"ino": ino, "owner": owner, "type": locks.F_WRLCK, "first": 2 * owner, "last": 2 * owner})
+            for owner in range(locks.HELD_MAX - 1)
         )
         return ino

@@ -63,16 +63,16 @@ class Leader:
             time.sleep(_QUIET_S)
 
     def steps(self) -> Steps:
-        """Of those since the last call, and of the work in the background that they have caused."""
+        """Wait for background work to finish, and return the longest steps since the previous call."""
         self.settle()
-        found = Steps(self._meter[_UNPAUSED], self._meter[_LONGEST])
+        steps = Steps(self._meter[_UNPAUSED], self._meter[_LONGEST])
         self._meter[_UNPAUSED] = self._meter[_LONGEST] = 0.0
-        return found
+        return steps
 
 
 @contextlib.contextmanager
 def leading(home: Path) -> Iterator[Leader]:
-    """A new cluster of one node in `home`. Raises BenchError, ClientError."""
+    """Run a new, metered cluster of one node in `home`. Raises BenchError, ClientError."""
     plan = local_plan.make_cluster(home, 1)
     with contextlib.ExitStack() as founding:
         cluster = Supervisor(plan, None, lambda _: None)
@@ -88,9 +88,9 @@ def leading(home: Path) -> Iterator[Leader]:
         wait_until(lambda: meter[_TOTAL] > 0, "the server did not start", plan.log(node))
         yield Leader(plan, meter)
     finally:
-        for one in (process, witness):
-            one.kill()
-            one.join()
+        for child in (process, witness):
+            child.kill()
+            child.join()
 
 
 def _use_one_core() -> None:
@@ -104,7 +104,9 @@ def _count_pauses(meter: Any) -> None:
         before_s, parent = time.monotonic(), os.getppid()
         while os.getppid() == parent:
             time.sleep(0.002)
-            before_s, took_s = (now_s := time.monotonic()), now_s - before_s
+            now_s = time.monotonic()
+            took_s = now_s - before_s
+            before_s = now_s
             meter[_PAUSES] += took_s > _PAUSE_S
 
 

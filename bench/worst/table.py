@@ -1,7 +1,8 @@
 """For each request, each operation of the service and each admin call: how to give it the worst input.
 
-`names()` lists them all from the product's own tables. Each must have a row in WORST, or a reason in WITHOUT_ROW. A row builds
-its input, and then yields. Only what it does afterwards counts for it, with the work that the leader does in the background.
+`names()` lists them all from the product's own tables. Each must have a row in WORST, or a reason in WITHOUT_ROW. A row is a
+generator that builds its input and then yields. Only the code after the yield is measured, along with the background work that
+it causes on the leader.
 """
 
 from __future__ import annotations
@@ -42,31 +43,31 @@ _WIDE: Final = f"{TENANT}/wide".encode()
 
 
 def names() -> list[str]:
-    """A client's operations appear as the requests that carry them."""
+    """Return the names of all requests, operations and admin calls. A client's operation is listed only as its request."""
     requests = [field.name for field in pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields]
     carried = {name.replace("_", "") for name in requests}
     return [*requests, *[kind.__name__ for kind in machine.OPS if kind.__name__.lower() not in carried], *CALLS]
 
 
 def _once(name: str, fields: Callable[[Inputs], Fields] = lambda _: {}) -> Row:
-    """One request, or one admin call."""
+    """Build a row that sends one request or admin call."""
 
     def row(w: Inputs) -> Iterator[None]:
-        made = fields(w)
+        arguments = fields(w)
         yield
-        w.admin.call(name, **made) if name in CALLS else w.tenant.do(name, **made)
+        w.admin.call(name, **arguments) if name in CALLS else w.tenant.do(name, **arguments)
 
     return row
 
 
 def _each(name: str, fields: Callable[[Inputs, int], Fields] = lambda _, ino: {"ino": ino}) -> Row:
-    """One for a file of each large kind."""
+    """Build a row that sends one request or admin call for each kind of large file."""
 
     def row(w: Inputs) -> Iterator[None]:
-        made = [fields(w, ino) for ino in w.lasting]
+        requests = [fields(w, ino) for ino in w.lasting]
         yield
-        for one in made:
-            w.admin.call(name, **one) if name in CALLS else w.tenant.do(name, **one)
+        for arguments in requests:
+            w.admin.call(name, **arguments) if name in CALLS else w.tenant.do(name, **arguments)
 
     return row
 
@@ -77,7 +78,7 @@ def _creating(name: str, **fields: Any) -> Row:
 
 
 def _until_done(w: Inputs, name: str, **fields: Any) -> None:
-    """A truncation that has more to do answers with `has_more`."""
+    """Repeat a request until its response no longer sets `has_more`, as a large truncation requires."""
     while w.tenant.do(name, **fields).has_more:
         pass
 
@@ -100,15 +101,17 @@ def _rmdir(w: Inputs) -> Iterator[None]:
 
 
 def _rename(w: Inputs) -> Iterator[None]:
-    one, other, last = w.bottom, w.chains[1][-1], w.name()
+    source, target, directory_name = w.bottom, w.chains[1][-1], w.name()
     names = [*w.heavy(), w.name()]
-    w.tenant.do("link", ino=w.linked, parent=one, name=names[-1])
-    w.directory(one, last)
-    w.directory(other, last)
+    w.tenant.do("link", ino=w.linked, parent=source, name=names[-1])
+    w.directory(source, directory_name)
+    w.directory(target, directory_name)
     yield
     for name in names:  # each replaces the one before, which goes into the trash
-        w.tenant.do("rename", parent=one, name=name, parent2=other, name2=names[0], cred=CRED)
-    w.tenant.do("rename", parent=one, name=last, parent2=other, name2=last, flags=ops.RENAME_EXCHANGE, cred=CRED)
+        w.tenant.do("rename", parent=source, name=name, parent2=target, name2=names[0], cred=CRED)
+    w.tenant.do(
+        "rename", parent=source, name=directory_name, parent2=target, name2=directory_name, flags=ops.RENAME_EXCHANGE, cred=CRED
+    )
 
 
 def _junctions(w: Inputs) -> Iterator[None]:
@@ -134,19 +137,21 @@ def _policies(w: Inputs) -> Iterator[None]:
 def _resolve(w: Inputs) -> Fields:
     chain = list(w.numbers(ops.INODE_IDS, min(w.depth - 1, wire.PATH_BYTES_MAX // 2)))
     pairs = itertools.pairwise([w.top, *chain])
-    w.tenant.all(("mkdir", {"parent": at, "name": b"d", "mode": 0o777, "ino": ino}) for at, ino in pairs)
+    w.tenant.all(("mkdir", {"parent": parent, "name": b"d", "mode": 0o777, "ino": ino}) for parent, ino in pairs)
     return {"start": w.top, "path": b"/".join([b"d"] * len(chain))}
 
 
 def _acquire_lease(w: Inputs) -> Iterator[None]:
-    places = [w.directory(w.top) for _ in range(2)]  # deep directories get no lease
-    heavy = w.heavy(places[0])
-    w.tenant.all(("mknod", {"parent": places[1], "name": long_name(at), "mode": 0o100644}) for at in range(w.links // 8))
+    directories = [w.directory(w.top) for _ in range(2)]  # deep directories get no lease
+    heavy = w.heavy(directories[0])
+    w.tenant.all(
+        ("mknod", {"parent": directories[1], "name": long_name(number), "mode": 0o100644}) for number in range(w.links // 8)
+    )
     holder = w.session(leases=True, acknowledges=True)  # only such a session gets leases
     yield
-    for ino in [*places, w.bottom, w.wide]:
+    for ino in [*directories, w.bottom, w.wide]:
         holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, entries_max=1 << 20)
-    for ino, name in zip(places, (next(iter(heavy)), long_name(0)), strict=True):  # the loads of partial leases
+    for ino, name in zip(directories, (next(iter(heavy)), long_name(0)), strict=True):  # the loads of partial leases
         holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, partial=True)
         holder.do("load_entries", allowed=errno.EAGAIN, ino=ino, name=name, entries_max=1 << 20, list_after=0)
         holder.do("reserve_headroom", allowed=errno.EAGAIN, owners=range(4))
@@ -161,8 +166,8 @@ def _commit_slices(w: Inputs) -> Iterator[None]:
     def overwriting(ino: int, chunks: int, size: int) -> Callable[[int], Fields]:
         def fields(count: int) -> Fields:
             numbers = enumerate(w.numbers(ops.SLICE_IDS, count))
-            row = [{"chunk": at % chunks, "slice": one, "size": size, "len": size} for at, one in numbers]
-            return {"ino": ino, "slices": sorted(row, key=lambda one: one["chunk"])}
+            slices = [{"chunk": index % chunks, "slice": number, "size": size, "len": size} for index, number in numbers]
+            return {"ino": ino, "slices": sorted(slices, key=lambda piece: piece["chunk"])}
 
         return fields
 
@@ -175,10 +180,16 @@ def _commit_slices(w: Inputs) -> Iterator[None]:
 
 def _finished_files(w: Inputs, parent: int, count: int, owners: int) -> list[Fields]:
     numbers = enumerate(zip(w.numbers(ops.INODE_IDS, count), w.numbers(ops.SLICE_IDS, count), strict=True))
-    same = {"parent": parent, "chmod": 0o640, "cred": CRED if count == 1 else {}}
+    common = {"parent": parent, "chmod": 0o640, "cred": CRED if count == 1 else {}}
     return [
-        {**same, "name": long_name(f"f{ino}"), "ino": ino, "uid": at % owners, "data": {"slice": one, "size": 2, "len": 1}}
-        for at, (ino, one) in numbers
+        {
+            **common,
+            "name": long_name(f"f{ino}"),
+            "ino": ino,
+            "uid": index % owners,
+            "data": {"slice": slice_id, "size": 2, "len": 1},
+        }
+        for index, (ino, slice_id) in numbers
     ]
 
 
@@ -232,8 +243,8 @@ def _copy_range(w: Inputs) -> Iterator[None]:
 
 
 def _extents(w: Inputs, ino: int) -> list[model.Extent]:
-    found = w.tenant.do("read_slices", ino=ino, chunks=1).extents
-    return [model.Extent(one.pos, one.len, one.slice, one.off, one.size, one.inline) for one in found]
+    extents = w.tenant.do("read_slices", ino=ino, chunks=1).extents
+    return [model.Extent(extent.pos, extent.len, extent.slice, extent.off, extent.size, extent.inline) for extent in extents]
 
 
 def _first_slice(w: Inputs) -> Fields:
@@ -242,32 +253,32 @@ def _first_slice(w: Inputs) -> Fields:
 
 def _compact_chunk(w: Inputs) -> Iterator[None]:
     def fields(count: int) -> Fields:
-        part = row[:count]
-        places = {"pos": [one.pos for one in part], "len": [one.length for one in part]}
+        part = extents[:count]
+        places = {"pos": [extent.pos for extent in part], "len": [extent.length for extent in part]}
         return {"ino": ino, "slice": next(w.numbers(ops.SLICE_IDS, 1)), "digest": compact_chunk.digest(part), **places}
 
-    row = _extents(w, ino := w.shredded(chunks=1))
+    extents = _extents(w, ino := w.shredded(chunks=1))
     yield
     w.largest("compact_chunk", fields, wire.PLACES_MAX)
 
 
 def _repack(w: Inputs) -> Iterator[None]:
     def fields(count: int) -> Fields:
-        copies = [{"slice": one.slice, "len": 1, "to": at} for at, one in enumerate(found[:count])]
+        copies = [{"slice": extent.slice, "len": 1, "to": offset} for offset, extent in enumerate(extents[:count])]
         chunks = {"inodes": [ino] * count, "chunks": range(count)}
         return {"slice": next(w.numbers(ops.SLICE_IDS, 1)), "size": count, "copies": copies, **chunks}
 
     ino = w.sparse(chunks=1024)
-    answers = w.tenant.all(("read_slices", {"ino": ino, "first_chunk": at, "chunks": 1}) for at in range(1024))
-    found = [one.extents[0] for one in answers]
+    responses = w.tenant.all(("read_slices", {"ino": ino, "first_chunk": chunk, "chunks": 1}) for chunk in range(1024))
+    extents = [response.extents[0] for response in responses]
     yield
-    w.largest("repack", fields, len(found))
+    w.largest("repack", fields, len(extents))
 
 
 def _deletes(w: Inputs) -> Iterator[None]:
     _until_done(w, "setattr", ino=w.sparse(), valid=ops.SetAttrValid.SIZE, size=0)
     yield
-    pending = [one.slice for _ in range(4) for one in w.root.do("take_deletes", limit=1 << 20).pending_deletions]
+    pending = [deletion.slice for _ in range(4) for deletion in w.root.do("take_deletes", limit=1 << 20).pending_deletions]
     w.root.do("finish_deletes", slices=pending[: wire.FINISHED_MAX])
 
 
@@ -292,13 +303,13 @@ def _removexattr(w: Inputs) -> Fields:
 
 
 def _locks(w: Inputs) -> Iterator[None]:
-    """The end of the holder's session lets all the waiters go on."""
+    """Exercise the lock requests with the most locks and waiters. Closing the holder's session wakes all waiters."""
     holder, waiter = w.session(), w.session()
     ino = w.locked(holder)
-    whole = {"ino": ino, "type": locks.F_RDLCK, "last": locks.LAST}
-    waiter.all(("set_lock", whole | {"owner": at, "wait": True}) for at in range(locks.WAITERS_MAX))
+    whole_file = {"ino": ino, "type": locks.F_RDLCK, "last": locks.LAST}
+    waiter.all(("set_lock", whole_file | {"owner": owner, "wait": True}) for owner in range(locks.WAITERS_MAX))
     yield
-    waiter.do("get_lock", **whole)
+    waiter.do("get_lock", **whole_file)
     waiter.do("lock_wait", seq=waiter.seq)
     waiter.do("cancel_lock", seq=waiter.seq)
     holder.do("set_lock", ino=ino, owner=0, type=locks.F_UNLCK, last=locks.LAST)
@@ -310,7 +321,7 @@ def _close_session(w: Inputs) -> Iterator[None]:
     session = w.session()
     w.locked(session)
     opened = session.all((("tmpfile", {"parent": w.top, "mode": 0o600}) for _ in range(w.links // 4)), acknowledge=False)
-    session.all((("set_lock", {"ino": ino_of(one), "type": locks.F_WRLCK}) for one in opened), acknowledge=False)
+    session.all((("set_lock", {"ino": ino_of(response), "type": locks.F_WRLCK}) for response in opened), acknowledge=False)
     yield
     session.close()
 
@@ -324,16 +335,16 @@ def _evict_session(w: Inputs) -> Iterator[None]:
 
 
 def _open_session(w: Inputs) -> Iterator[None]:
-    before = w.session()
+    original = w.session()
     inodes = [*range(w.chains[0][0], w.chains[0][0] + wire.OPEN_INODES_MAX)]
     yield
-    w.session(session=before.attached.session, secret=before.attached.secret, open_inodes=inodes).close()
-    before.drop()
+    w.session(session=original.attached.session, secret=original.attached.secret, open_inodes=inodes).close()
+    original.drop()
 
 
 def _allocate_ids(w: Inputs) -> Iterator[None]:
     session = w.session()
-    firsts = [one.first_id for one in session.all([("allocate_ids", {"kind": ops.SLICE_IDS, "count": 1024})] * 256)]
+    firsts = [response.first_id for response in session.all([("allocate_ids", {"kind": ops.SLICE_IDS, "count": 1024})] * 256)]
     yield
     session.do("allocate_ids", kind=ops.SLICE_IDS, count=wire.ALLOCATION_MAX // 2, returned=firsts)
     session.close()
@@ -368,22 +379,22 @@ def _readdir(w: Inputs) -> Iterator[None]:
 
 
 def _snapshots(w: Inputs) -> Iterator[None]:
-    """As many as a directory may have, at the greatest depth, and one on each level above. A change must save all of these."""
-    places = [w.bottom] * (min(w.links, DIRECTORY_MAX) - 1) + w.chains[0][:-1]
-    made = w.root.all(("create_snapshot", {"ino": ino, "name": w.name()}) for ino in places)
+    """Give the deepest directory the maximum number of snapshots, and each ancestor one. A change must preserve them all."""
+    directories = [w.bottom] * (min(w.links, DIRECTORY_MAX) - 1) + w.chains[0][:-1]
+    responses = w.root.all(("create_snapshot", {"ino": ino, "name": w.name()}) for ino in directories)
     yield
-    made.append(w.root.do("create_snapshot", name=w.name(), ino=w.bottom, cred=CRED))
+    responses.append(w.root.do("create_snapshot", name=w.name(), ino=w.bottom, cred=CRED))
     w.file()
     w.tenant.do("list_snapshots", ino=w.bottom)
-    w.tenant.do("measure_snapshot", ino=w.bottom, number=made[0].snapshot)
+    w.tenant.do("measure_snapshot", ino=w.bottom, number=responses[0].snapshot)
     w.tenant.do("get_schedule", ino=w.bottom)
-    w.tenant.do("list_changed", ino=number_in(slot_of(made[0].snapshot), w.bottom))
+    w.tenant.do("list_changed", ino=number_in(slot_of(responses[0].snapshot), w.bottom))
     w.tenant.do("readdir", ino=list_of(w.bottom), attrs=True)
     for release in (False, True):
-        w.root.do("hold_snapshot", number=made[0].snapshot, hold="job", release=release)
+        w.root.do("hold_snapshot", number=responses[0].snapshot, hold="job", release=release)
     for hourly in (24, 0):
         w.root.do("schedule_snapshots", hourly=hourly, ino=w.bottom, cred=CRED)
-    w.root.all(("delete_snapshot", {"number": one.snapshot}) for one in made)
+    w.root.all(("delete_snapshot", {"number": response.snapshot}) for response in responses)
 
 
 def _remove_tree(w: Inputs) -> Iterator[None]:
@@ -396,10 +407,10 @@ def _restore(w: Inputs) -> Iterator[None]:
     w.tenant.all(("mknod", {"parent": w.top, "name": name, "mode": 0o100644}) for name in names)
     w.tenant.all(("unlink", {"parent": w.top, "name": name}) for name in names)
     moves = [
-        {"directory": page.directory, "entry": one.entry, "parent": w.bottom, "name": one.name}
+        {"directory": page.directory, "entry": entry.entry, "parent": w.bottom, "name": entry.name}
         for page in w.admin.call("Admin.ListTrash", volume=VOLUME)
-        for one in page.entries
-        if one.parent == w.top
+        for entry in page.entries
+        if entry.parent == w.top
     ]
     yield
     w.admin.call("Admin.Restore", volume=VOLUME, moves=moves[: trash_admin.MOVES_MAX])
@@ -443,7 +454,7 @@ def _follow(w: Inputs) -> Iterator[None]:
 
 def _repair(w: Inputs) -> Iterator[None]:
     """Add keys, and remove them again."""
-    added = [keys.xattr(w.top, b"user.%d" % at) for at in range(repair.CHANGES_MAX)]
+    added = [keys.xattr(w.top, b"user.%d" % number) for number in range(repair.CHANGES_MAX)]
     yield
     w.admin.call("Admin.Repair", changes=[{"key": key, "value": b"x"} for key in added])
     w.admin.call("Admin.Repair", changes=[{"key": key, "expected": digest(b"x"), "remove": True} for key in added])
@@ -454,14 +465,16 @@ def _back_up(w: Inputs) -> Iterator[None]:
     key = w.leader.plan.directory / "recovery.key"
     yield
     w.leader.keelfs("backup", "setup", w.leader.node.listen, "--store", w.store, "--recovery-key", str(key))
-    [made] = w.admin.call("Admin.RunBackup", volume=VOLUME)
+    [backup] = w.admin.call("Admin.RunBackup", volume=VOLUME)
     w.admin.call("Admin.KeptForBackups", volume=VOLUME)
     w.admin.call("Admin.KeptData", volume=VOLUME)
-    w.admin.call("Admin.DeleteBackup", volume=VOLUME, uuid=made.uuid, name=made.name)
+    w.admin.call("Admin.DeleteBackup", volume=VOLUME, uuid=backup.uuid, name=backup.name)
 
 
 def _load(w: Inputs) -> Iterator[None]:
-    """The restore reports that the slices have no objects. The next row checks the metadata."""
+    """Restore the backup as a new volume. The result is partial, as the slices have no objects. The next row runs
+    fsck on it.
+    """
     url = w.leader.url("restored")
     yield
     w.leader.keelfs("backup", "restore", w.leader.url(VOLUME), url, allowed=ExitCode.PARTIAL)
